@@ -1,326 +1,521 @@
-"""A rename that changes nothing in the database changes nothing about a rollout.
+"""A rename that doesn't change the database doesn't affect a deployment.
 
-SYZYGY_TEST_DB names the database.
+These tests set ``db_table`` and ``db_column``, so their renames don't run any SQL.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from uuid import uuid4
 
 import pytest
-from django.db import IntegrityError
-from django.db.models import IntegerField
+from django.db import IntegrityError, migrations
+from django.db.migrations.operations.base import Operation
+from django.db.models import (
+    CheckConstraint,
+    F,
+    Field,
+    IntegerField,
+    Q,
+    TextField,
+    UniqueConstraint,
+    UUIDField,
+    Value,
+)
 
+from syzygy.operations import Backfill, ConvertFields
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate, refusal, roll_out
+from tests.support.commands import migrate, refusal, roll_out, run
 from tests.support.diagnostics import find_codes
 from tests.support.rollbacks import old_release
-from tests.support.sources import write
 from tests.support.sql import applied, column, execute
 
-OPTIONS = {"db_table": "shop_book"}
-RENAME_MODEL = 'm.RenameModel("Book", "Tome")'
-RENAME_FIELD = 'm.RenameField("book", "size", "width")'
-
-
-def in_state(operation: str) -> str:
-    return f"m.SeparateDatabaseAndState(state_operations=[{operation}])"
-
-
-class Renaming(NamedTuple):
-    """The operations that rename ``book.size``, and its names after them."""
-
-    operations: list[str]
-    model: str = "book"
-    name: str = "size"
-
-
-RENAMINGS = {
-    "nothing": Renaming([]),
-    "model": Renaming([RENAME_MODEL], model="tome"),
-    "field": Renaming([RENAME_FIELD], name="width"),
-    "both-in-state": Renaming(
-        [in_state(f"{RENAME_FIELD}, {RENAME_MODEL}")], "tome", "width"
-    ),
-}
-each_renaming = pytest.mark.parametrize("renaming", RENAMINGS.values(), ids=RENAMINGS)
-
-
-def define(options: str, field_class: str = "IntegerField") -> str:
-    return f'models.{field_class}(db_column="size", {options})'
-
-
-# In these operations, MODEL and NAME stand for the names that the field has by then.
-def add(options: str) -> str:
-    return f'm.AddField("MODEL", "NAME", {define(options)})'
-
-
-def alter(options: str, field_class: str = "IntegerField") -> str:
-    return f'm.AlterField("MODEL", "NAME", {define(options, field_class)})'
-
-
-def update(assignment: str) -> str:
-    books = 'apps.get_model("shop", "MODEL").objects.using(editor.connection.alias)'
-    return f"m.RunPython(lambda apps, editor: {books}.update({assignment}))"
-
-
-def constrain(constraint: str) -> str:
-    return f'm.AddConstraint("MODEL", models.{constraint})'
-
-
-REMOVE = 'm.RemoveField("MODEL", "NAME")'
-BACKFILL = 'Backfill("MODEL", "NAME", models.F("n"))'
-BACKFILL_TITLE = 'Backfill("MODEL", "title", models.Value("x"), where=models.Q(id=0))'
-CONVERT = (
-    'ConvertFields("MODEL", {"NAME": models.F("n")}, {"n": models.F("NAME")}), '
-    'm.RemoveField("MODEL", "n")'
+RENAME_BOOK_TO_TOME = migrations.RenameModel("Book", "Tome")
+RENAME_SIZE_TO_WIDTH = migrations.RenameField("book", "size", "width")
+RENAME_BOTH_IN_STATE = migrations.SeparateDatabaseAndState(
+    state_operations=[RENAME_SIZE_TO_WIDTH, RENAME_BOOK_TO_TOME]
 )
 
 
-def deploy(books: Books) -> None:
-    books.deploy(options=OPTIONS, n=IntegerField(null=True))
-    books.insert(title="a", n=1)
-    books.insert(title="b", n=2)
+class Rename(NamedTuple):
+    """The operations that rename ``book.size``, and the names that it ends up with."""
+
+    operations: list[Operation]
+    model: str
+    name: str
 
 
-def deploy_with_size(books: Books, **options: object) -> None:
-    size = IntegerField(null=True, db_column="size")
-    books.deploy(options=OPTIONS | options, size=size)
-    books.insert(title="a", size=1)
-    books.insert(title="b", size=2)
-
-
-def write_around(
-    books: Books, renaming: Renaming, before: Sequence[str], after: Sequence[str]
-) -> None:
-    """Write a migration for each operation, with the renaming between them."""
-    operations = [
-        *(each.replace("MODEL", "book").replace("NAME", "size") for each in before),
-        *renaming.operations,
-        *(
-            each.replace("MODEL", renaming.model).replace("NAME", renaming.name)
-            for each in after
+each_rename_of_book_or_size = pytest.mark.parametrize(
+    "rename",
+    [
+        pytest.param(Rename([], "book", "size"), id="nothing"),
+        pytest.param(Rename([RENAME_BOOK_TO_TOME], "tome", "size"), id="model"),
+        pytest.param(Rename([RENAME_SIZE_TO_WIDTH], "book", "width"), id="field"),
+        pytest.param(
+            Rename([RENAME_BOTH_IN_STATE], "tome", "width"), id="both-in-state"
         ),
-    ]
-    for number, operation in enumerate(operations, start=2):
-        attributes = "atomic = False" if "Backfill" in operation else ""
-        write(books, number, operation, attributes)
+    ],
+)
 
 
-def assert_refused(code: str) -> None:
-    assert set(find_codes(check_migrations(), "error")) == {code}
+def add_rename_migration(books: Books, rename: Rename) -> tuple[str, str]:
+    """Write the rename, if there is one, and return the model's and field's names."""
+    if rename.operations:
+        books.add(*rename.operations)
+    return rename.model, rename.name
+
+
+def assert_check_migrations_and_pre_deploy_fail_with(code: str) -> None:
+    assert set(find_codes(run("check_migrations", status=1), "error")) == {code}
     assert set(find_codes(refusal(), "error")) == {code}
 
 
-@each_renaming
-@pytest.mark.parametrize(
-    ("code", "before", "after"),
-    [
-        ("add-unique-field", [add("default=0")], alter("default=0, unique=True")),
-        (
-            "shared-key",
-            [add("default=0")],
-            constrain('UniqueConstraint(fields=["NAME"], name="one")'),
-        ),
-        ("empty-backfill", [add("null=True, default=0")], BACKFILL),
-        ("nulls-not-filled", [add("null=True")], alter("")),
-        ("default-hides-rows", [add("null=True"), BACKFILL], alter("db_default=0")),
-    ],
-    ids=["unique", "constraint", "backfill", "required", "db_default"],
-)
-def test_harmful_change_of_a_new_field_is_refused(
-    books: Books, renaming: Renaming, code: str, before: list[str], after: str
+def copy_size_to_title(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "book").objects.using(editor.connection.alias).update(
+        title=F("size")
+    )
+
+
+def copy_n_to_size(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "book").objects.using(editor.connection.alias).update(
+        size=F("n")
+    )
+
+
+@each_rename_of_book_or_size
+def test_making_a_new_field_with_a_default_unique_is_rejected(
+    books: Books, rename: Rename
 ) -> None:
-    deploy(books)
-    write_around(books, renaming, before, [after])
-    assert_refused(code)
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", default=0))
+    )
+    model, name = add_rename_migration(books, rename)
+    unique = IntegerField(db_column="size", default=0, unique=True)
+    books.add(migrations.AlterField(model, name, unique))
+
+    assert_check_migrations_and_pre_deploy_fail_with("add-unique-field")
 
 
-@each_renaming
-@pytest.mark.parametrize(
-    ("code", "before", "after"),
-    [
-        ("ambiguous-plan", alter("default=0"), alter("null=True")),
-        ("ambiguous-plan", alter("default=0"), REMOVE),
-        ("copy-then-drop", update('title=models.F("NAME")'), REMOVE),
-    ],
-    ids=["lifted", "omitted", "copied"],
-)
-def test_harmful_change_of_an_old_field_is_refused(
-    books: Books, renaming: Renaming, code: str, before: str, after: str
+@each_rename_of_book_or_size
+def test_unique_constraint_on_a_new_field_with_a_default_is_rejected(
+    books: Books, rename: Rename
 ) -> None:
-    deploy_with_size(books)
-    write_around(books, renaming, [before], [after])
-    assert_refused(code)
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", default=0))
+    )
+    model, name = add_rename_migration(books, rename)
+    books.add(
+        migrations.AddConstraint(model, UniqueConstraint(fields=[name], name="one"))
+    )
+
+    assert_check_migrations_and_pre_deploy_fail_with("shared-key")
 
 
-def test_removed_field_keeps_its_name_in_a_renamed_model(books: Books) -> None:
-    deploy_with_size(books)
-    write_around(books, RENAMINGS["model"], [REMOVE], [add("null=True")])
-    assert_refused("replace-field")
-
-
-@each_renaming
-@pytest.mark.parametrize(
-    ("before", "after"),
-    [
-        ([add("null=True")], alter("null=True", "TextField")),
-        (
-            [add("null=True")],
-            'm.AlterField("MODEL", "NAME", models.IntegerField(null=True))',
-        ),
-        ([add("null=True"), BACKFILL], alter("")),
-        ([add("null=True"), BACKFILL], alter("default=5")),
-    ],
-    ids=["type", "column", "required", "default"],
-)
-def test_harmless_change_of_a_new_field_is_deployed(
-    books: Books, renaming: Renaming, before: list[str], after: str
+@each_rename_of_book_or_size
+def test_backfill_of_a_new_field_with_a_default_is_rejected(
+    books: Books, rename: Rename
 ) -> None:
-    deploy(books)
-    write_around(books, renaming, before, [after])
-    assert not find_codes(check_migrations(), "error", "warning")
+    """The default fills every row, so the backfill wouldn't find any NULLs."""
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField(
+            "book", "size", IntegerField(db_column="size", null=True, default=0)
+        )
+    )
+    model, name = add_rename_migration(books, rename)
+    books.add(Backfill(model, name, F("n")), atomic=False)
+
+    assert_check_migrations_and_pre_deploy_fail_with("empty-backfill")
+
+
+@each_rename_of_book_or_size
+def test_disallowing_null_in_a_new_field_without_a_backfill_is_rejected(
+    books: Books, rename: Rename
+) -> None:
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", null=True))
+    )
+    model, name = add_rename_migration(books, rename)
+    books.add(migrations.AlterField(model, name, IntegerField(db_column="size")))
+
+    assert_check_migrations_and_pre_deploy_fail_with("nulls-not-filled")
+
+
+@each_rename_of_book_or_size
+def test_db_default_that_hides_rows_from_a_backfill_is_rejected(
+    books: Books, rename: Rename
+) -> None:
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", null=True))
+    )
+    books.add(Backfill("book", "size", F("n")), atomic=False)
+    model, name = add_rename_migration(books, rename)
+    books.add(
+        migrations.AlterField(model, name, IntegerField(db_column="size", db_default=0))
+    )
+
+    assert_check_migrations_and_pre_deploy_fail_with("default-hides-rows")
+
+
+@each_rename_of_book_or_size
+def test_disallowing_null_and_allowing_it_again_is_rejected(
+    books: Books, rename: Rename
+) -> None:
+    size = IntegerField(null=True, db_column="size")
+    books.deploy(options={"db_table": "shop_book"}, size=size)
+    books.insert(title="a", size=1)
+    books.insert(title="b", size=2)
+    books.add(
+        migrations.AlterField("book", "size", IntegerField(db_column="size", default=0))
+    )
+    model, name = add_rename_migration(books, rename)
+    books.add(
+        migrations.AlterField(model, name, IntegerField(db_column="size", null=True))
+    )
+
+    assert_check_migrations_and_pre_deploy_fail_with("ambiguous-plan")
+
+
+@each_rename_of_book_or_size
+def test_disallowing_null_and_then_removing_the_field_is_rejected(
+    books: Books, rename: Rename
+) -> None:
+    size = IntegerField(null=True, db_column="size")
+    books.deploy(options={"db_table": "shop_book"}, size=size)
+    books.insert(title="a", size=1)
+    books.insert(title="b", size=2)
+    books.add(
+        migrations.AlterField("book", "size", IntegerField(db_column="size", default=0))
+    )
+    model, name = add_rename_migration(books, rename)
+    books.add(migrations.RemoveField(model, name))
+
+    assert_check_migrations_and_pre_deploy_fail_with("ambiguous-plan")
+
+
+@each_rename_of_book_or_size
+def test_copying_a_field_and_then_removing_it_is_rejected(
+    books: Books, rename: Rename
+) -> None:
+    size = IntegerField(null=True, db_column="size")
+    books.deploy(options={"db_table": "shop_book"}, size=size)
+    books.insert(title="a", size=1)
+    books.insert(title="b", size=2)
+    books.add(migrations.RunPython(copy_size_to_title))
+    model, name = add_rename_migration(books, rename)
+    books.add(migrations.RemoveField(model, name))
+
+    assert_check_migrations_and_pre_deploy_fail_with("copy-then-drop")
+
+
+def test_adding_a_removed_field_back_to_a_renamed_model_is_rejected(
+    books: Books,
+) -> None:
+    size = IntegerField(null=True, db_column="size")
+    books.deploy(options={"db_table": "shop_book"}, size=size)
+    books.insert(title="a", size=1)
+    books.insert(title="b", size=2)
+    books.add(migrations.RemoveField("book", "size"))
+    books.add(migrations.RenameModel("Book", "Tome"))
+    books.add(
+        migrations.AddField("tome", "size", IntegerField(db_column="size", null=True))
+    )
+
+    assert_check_migrations_and_pre_deploy_fail_with("replace-field")
+
+
+@each_rename_of_book_or_size
+@pytest.mark.parametrize(
+    "altered",
+    [TextField(db_column="size", null=True), IntegerField(null=True)],
+    ids=["type", "column"],
+)
+def test_new_field_can_change_its_type_or_column(
+    books: Books, rename: Rename, altered: Field
+) -> None:
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", null=True))
+    )
+    model, name = add_rename_migration(books, rename)
+    books.add(migrations.AlterField(model, name, altered))
+
+    assert not find_codes(run("check_migrations"), "error", "warning")
     migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title, n) VALUES ('c', 3)")
     migrate()
+
     books.assert_same_as_django()
 
 
-@each_renaming
-def test_check_of_a_new_field_exists_before_the_rollout(
-    books: Books, renaming: Renaming
+@each_rename_of_book_or_size
+@pytest.mark.parametrize(
+    "required",
+    [IntegerField(db_column="size"), IntegerField(db_column="size", default=5)],
+    ids=["no-default", "default"],
+)
+def test_new_field_can_disallow_null_after_a_backfill(
+    books: Books, rename: Rename, required: Field
 ) -> None:
-    deploy(books)
-    check = constrain(
-        'CheckConstraint(condition=models.Q(NAME__gt=0), name="positive")'
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", null=True))
     )
-    write_around(books, renaming, [add("null=True")], [check])
+    books.add(Backfill("book", "size", F("n")), atomic=False)
+    model, name = add_rename_migration(books, rename)
+    books.add(migrations.AlterField(model, name, required))
+
+    assert not find_codes(run("check_migrations"), "error", "warning")
     migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO shop_book (title, n) VALUES ('c', 3)")
+    migrate()
+
+    books.assert_same_as_django()
+
+
+@each_rename_of_book_or_size
+def test_check_constraint_on_a_new_field_is_added_before_the_rollout(
+    books: Books, rename: Rename
+) -> None:
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", null=True))
+    )
+    model, name = add_rename_migration(books, rename)
+    positive = CheckConstraint(condition=Q((f"{name}__gt", 0)), name="positive")
+    books.add(migrations.AddConstraint(model, positive))
+
+    migrate("--pre-deploy")
+
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_book (title, size) VALUES ('new', 0)")
 
 
-@each_renaming
-def test_new_key_that_exempts_the_old_release_is_refused(
-    books: Books, renaming: Renaming
+@each_rename_of_book_or_size
+def test_extending_unique_together_with_a_nullable_field_is_rejected(
+    books: Books, rename: Rename
 ) -> None:
-    options = {**OPTIONS, "unique_together": {("title", "n")}}
+    """The old release leaves the new column NULL, so it could insert duplicates."""
+    options = {"db_table": "shop_book", "unique_together": {("title", "n")}}
     books.deploy(options=options, n=IntegerField(null=True))
     books.insert(title="a", n=1)
-    exchange = 'm.AlterUniqueTogether("MODEL", {("title", "n", "NAME")})'
-    write_around(books, renaming, [add("null=True")], [exchange])
-    assert_refused("constraint-gap")
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", null=True))
+    )
+    model, name = add_rename_migration(books, rename)
+    books.add(migrations.AlterUniqueTogether(model, {("title", "n", name)}))
+
+    assert_check_migrations_and_pre_deploy_fail_with("constraint-gap")
 
 
-@each_renaming
-def test_rows_that_a_data_migration_has_missed_are_reported(
-    books: Books, renaming: Renaming
+@each_rename_of_book_or_size
+def test_rows_that_a_data_migration_missed_are_reported(
+    books: Books, rename: Rename
 ) -> None:
-    deploy(books)
-    write_around(books, renaming, [add("default=0"), update('NAME=models.F("n")')], [])
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", default=0))
+    )
+    books.add(migrations.RunPython(copy_n_to_size))
+    add_rename_migration(books, rename)
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('c', 3)")
-    assert find_codes(migrate(), "warning") == ["missed-rows"]
+    output = migrate()
+
+    assert find_codes(output, "warning") == ["missed-rows"]
 
 
-@each_renaming
-def test_postponed_rename_keeps_a_unique_together(
-    books: Books, renaming: Renaming
+@each_rename_of_book_or_size
+def test_unique_together_is_enforced_while_a_rename_is_postponed(
+    books: Books, rename: Rename
 ) -> None:
-    deploy_with_size(books, unique_together={("title", "size")})
-    another = 'm.AlterUniqueTogether("MODEL", {("title", "NAME"), ("id", "title")})'
-    write_around(books, renaming, [alter("default=0")], [another])
+    options = {"db_table": "shop_book", "unique_together": {("title", "size")}}
+    size = IntegerField(null=True, db_column="size")
+    books.deploy(options=options, size=size)
+    books.insert(title="a", size=1)
+    books.insert(title="b", size=2)
+    books.add(
+        migrations.AlterField("book", "size", IntegerField(db_column="size", default=0))
+    )
+    model, name = add_rename_migration(books, rename)
+    books.add(migrations.AlterUniqueTogether(model, {("title", name), ("id", "title")}))
+
     migrate("--pre-deploy")
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_book (title, size) VALUES ('a', 1)")
+
     migrate()
     books.assert_same_as_django()
 
 
-@each_renaming
+@each_rename_of_book_or_size
 def test_field_can_be_omitted_while_its_rename_and_removal_are_postponed(
-    books: Books, renaming: Renaming
+    books: Books, rename: Rename
 ) -> None:
-    books.deploy(options=OPTIONS, size=IntegerField(db_column="size"))
+    """The backfill matches no rows. It's only there to postpone the rename."""
+    books.deploy(options={"db_table": "shop_book"}, size=IntegerField(db_column="size"))
     books.insert(title="a", size=1)
-    write_around(books, renaming, [BACKFILL_TITLE], [REMOVE])
+    books.add(Backfill("book", "title", Value("x"), where=Q(id=0)), atomic=False)
+    model, name = add_rename_migration(books, rename)
+    books.add(migrations.RemoveField(model, name))
+
     migrate("--pre-deploy")
     assert applied() == ["0001"]
+
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     migrate()
     assert column("title") == ["a", "b"]
 
 
-@each_renaming
+@each_rename_of_book_or_size
 def test_temporary_default_is_dropped_by_a_rollback(
-    books: Books, renaming: Renaming
+    books: Books, rename: Rename
 ) -> None:
-    deploy(books)
-    write_around(books, renaming, [add("default=7")], [])
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.add(
+        migrations.AddField("book", "size", IntegerField(db_column="size", default=7))
+    )
+    add_rename_migration(books, rename)
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('c')")
     assert column("size") == [7, 7, 7]
+
     migrate("--rollback-to", old_release())
     assert applied() == ["0001"]
+
     roll_out()
     books.execute_in_both("DELETE FROM shop_book WHERE title = 'c'")
     books.assert_same_as_django()
 
 
-@each_renaming
+@each_rename_of_book_or_size
 def test_unique_field_is_backfilled_before_the_next_migration(
-    books: Books, renaming: Renaming
+    books: Books, rename: Rename
 ) -> None:
-    deploy(books)
-    field = define("default=uuid.uuid4, unique=True", "UUIDField")
-    operations = [f'm.AddField("book", "size", {field})', *renaming.operations]
-    write(books, 2, ", ".join(operations), head="import uuid")
-    write(books, 3, 'm.RunSQL("UPDATE shop_book SET n = 0 WHERE size IS NULL")')
+    """The UPDATE would zero ``n`` in any row that didn't have its UUID yet."""
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    field = UUIDField(db_column="size", default=uuid4, unique=True)
+    books.add(migrations.AddField("book", "size", field), *rename.operations)
+    books.add(migrations.RunSQL("UPDATE shop_book SET n = 0 WHERE size IS NULL"))
+
     migrate()
+
     assert column("n") == [1, 2]
 
 
 def test_old_field_that_takes_the_name_of_a_new_field_is_still_old(
     books: Books,
 ) -> None:
-    deploy_with_size(books)
-    write(books, 2, 'm.AddField("book", "width", models.IntegerField(null=True))')
-    write(books, 3, f'm.RenameField("book", "width", "depth"), {RENAME_FIELD}')
-    write(books, 4, 'm.RemoveField("book", "width")')
+    """The ``width`` that's removed is the old ``size``, so the drop is postponed."""
+    size = IntegerField(null=True, db_column="size")
+    books.deploy(options={"db_table": "shop_book"}, size=size)
+    books.insert(title="a", size=1)
+    books.insert(title="b", size=2)
+    books.add(migrations.AddField("book", "width", IntegerField(null=True)))
+    books.add(
+        migrations.RenameField("book", "width", "depth"),
+        migrations.RenameField("book", "size", "width"),
+    )
+    books.add(migrations.RemoveField("book", "width"))
+
     migrate("--pre-deploy")
     assert column("size") == [1, 2]
+
     migrate()
     books.assert_same_as_django()
 
 
-@pytest.mark.parametrize("kind", ["model", "field", "both-in-state"])
+@pytest.mark.parametrize(
+    ("rename", "model", "name", "model_renames"),
+    [
+        pytest.param(
+            RENAME_BOOK_TO_TOME, "tome", "size", [RENAME_BOOK_TO_TOME], id="model"
+        ),
+        pytest.param(RENAME_SIZE_TO_WIDTH, "book", "width", [], id="field"),
+        pytest.param(
+            RENAME_BOTH_IN_STATE,
+            "tome",
+            "width",
+            [RENAME_BOOK_TO_TOME],
+            id="both-in-state",
+        ),
+    ],
+)
 def test_rename_between_a_new_field_and_its_conversion_is_refused(
-    books: Books, kind: str
+    books: Books,
+    rename: Operation,
+    model: str,
+    name: str,
+    model_renames: list[Operation],
 ) -> None:
-    deploy(books)
-    renaming = RENAMINGS[kind]
-    write_around(books, renaming, [add("null=True")], [CONVERT])
-    assert "under its final name, and only after any model rename" in refusal()
+    """``model`` and ``name`` are what ``book.size`` is called after the rename."""
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    size = IntegerField(db_column="size", null=True)
+    conversion = ConvertFields(model, {name: F("n")}, {"n": F(name)})
+    books.add(migrations.AddField("book", "size", size), name="add")
+    books.add(rename, name="rename")
+    books.add(conversion, migrations.RemoveField(model, "n"), name="convert")
 
-    rename_model = RENAME_MODEL if renaming.model == "tome" else ""
-    advised = renaming._replace(operations=[rename_model])
-    write_around(books, advised, [], [add("null=True"), CONVERT])
+    error = refusal()  # From migrate --pre-deploy.
+    assert "convert-fields" in find_codes(error, "error")
+    assert "under its final name, and only after any model rename" in error
+
+    # Follow that advice.
+    books.delete("0002_add", "0003_rename", "0004_convert")
+    books.add(*model_renames)
+    books.add(migrations.AddField(model, name, size))
+    books.add(conversion, migrations.RemoveField(model, "n"))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, size) VALUES ('c', 3)")
     migrate("--rollback-to", old_release())
     execute("INSERT INTO shop_book (title, n) VALUES ('d', 4)")
+
     assert column("n") == [1, 2, 3, 4]
 
 
-def test_unique_field_that_is_renamed_in_the_state_gets_its_values(
-    books: Books,
-) -> None:
-    deploy(books)
-    field = define("default=uuid.uuid4, unique=True", "UUIDField")
-    operations = f'm.AddField("book", "size", {field}), {in_state(RENAME_FIELD)}'
-    write(books, 2, operations, head="import uuid")
-    write(books, 3, 'm.RunSQL("UPDATE shop_book SET n = 0 WHERE size IS NULL")')
+def test_unique_field_that_is_renamed_in_the_state_is_backfilled(books: Books) -> None:
+    """The UPDATE would zero ``n`` in any row that didn't have its UUID yet."""
+    books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    field = UUIDField(db_column="size", default=uuid4, unique=True)
+    books.add(
+        migrations.AddField("book", "size", field),
+        migrations.SeparateDatabaseAndState(state_operations=[RENAME_SIZE_TO_WIDTH]),
+    )
+    books.add(migrations.RunSQL("UPDATE shop_book SET n = 0 WHERE size IS NULL"))
+
     migrate()
+
     assert column("n") == [1, 2]

@@ -1,3 +1,5 @@
+"""Reading SQL to find its schema changes, locks and transaction control."""
+
 from __future__ import annotations
 
 import pytest
@@ -7,79 +9,109 @@ from syzygy.analysis.sql.locks import Blocks, get_locking, locks_table
 from syzygy.analysis.sql.text import SQL, find_table, parse
 from syzygy.analysis.sql.transactions import get_control
 
-# What is said about each statement: kind and table.
-CASES = {
-    "DROP TABLE IF EXISTS a, public.b CASCADE": ["drop_table a", "drop_table b"],
-    "ALTER TABLE a RENAME TO c": ["rename_table a"],
-    "RENAME TABLE a TO b": ["rename_table a"],
-    'alter table "public"."A" rename b to c': ["rename_column A"],
-    "ALTER TABLE a DROP COLUMN b, DROP CONSTRAINT x, DROP PRIMARY KEY": [
-        "drop_column a"
-    ],
-    "ALTER TABLE a CHANGE b c int, CHANGE `b` `b` text": ["rename_column a"],
-    "ALTER TABLE a RENAME CONSTRAINT x TO y": [],
-    "ALTER TABLE ONLY (a) DROP b": ["drop_column a"],
-    'ALTER TABLE IF EXISTS ONLY( s."A" )DROP b': ["drop_column A"],
-    "ALTER TABLE a ALTER b SET NOT NULL, ALTER COLUMN c DROP DEFAULT": [
-        "set_not_null a",
-        "drop_default a",
-    ],
-    "ALTER TABLE a ALTER b TYPE numeric(8, 2) USING b::numeric, MODIFY c int": [],
-    "ALTER TABLE a ADD b int, ADD COLUMN key int NOT NULL DEFAULT 3": [],
-    "ALTER TABLE a ADD b numeric(8, 2) NOT NULL": ["add_not_null_column a"],
-    "ALTER TABLE a ADD CONSTRAINT x CHECK (f(b, c) > 0)": ["add_constraint a"],
-    "ALTER TABLE a ADD CONSTRAINT FOREIGN KEY (b) REFERENCES c (d)": [
-        "add_constraint a"
-    ],
-    "ALTER TABLE a ADD CONSTRAINT x CHECK (b > 0) NOT VALID": ["add_constraint a"],
-    "ALTER TABLE a ADD CONSTRAINT x UNIQUE USING INDEX y": ["add_unique a"],
-    "ALTER TABLE a ADD UNIQUE (b), ADD INDEX i (c)": ["add_unique a"],
-    "CREATE INDEX ON ONLY a USING gin (b)": [],
-    "CREATE UNIQUE INDEX CONCURRENTLY i ON a (lower(b))": ["add_unique a"],
-    # Tables that the text creates itself are of no interest, nor is what doesn't run.
-    "CREATE TABLE n (b int); DROP TABLE a; ALTER TABLE n RENAME TO a": ["drop_table a"],
-    "-- don't\nDROP TABLE a; SELECT 'it''s; DROP TABLE b;' /* DROP TABLE c */": [
-        "drop_table a"
-    ],
-    (
-        "CREATE FUNCTION f() RETURNS trigger "
-        "AS $$ BEGIN DROP TABLE a; END $$ LANGUAGE plpgsql"
-    ): [],
-    "DO $do$ BEGIN IF x THEN ALTER TABLE a DROP b; END IF; END $do$": ["drop_column a"],
-    "DO 'BEGIN DROP TABLE a; END'": ["drop_table a"],
-    'ALTER TABLE "a-b" DROP "c; d", ADD "default" int NOT NULL': [
-        "drop_column a-b",
-        "add_not_null_column a-b",
-    ],
-    # Creating a routine or a trigger doesn't run its body.
-    (
-        "CREATE DEFINER = 'a'@'%' PROCEDURE p() BEGIN SELECT CASE b WHEN 1 THEN 2 END; "
-        "IF b THEN DROP TABLE a; END IF; DROP TABLE b; BEGIN DROP TABLE c; END; "
-        "CASE b WHEN 1 THEN DROP TABLE d; END CASE; DROP TABLE e; END; DROP TABLE f"
-    ): ["drop_table f"],
-    "CREATE PROCEDURE p() SELECT 1; DROP TABLE a": ["drop_table a"],
-    "CREATE PROCEDURE p() BEGIN SELECT begin; END; DROP TABLE a": ["drop_table a"],
-    "CREATE EVENT e ON SCHEDULE AT 1 DO BEGIN DO 1; DROP TABLE a; END": [
-        "drop_table a"
-    ],
-    "UPDATE a SET begin = 1; DROP TABLE a": ["drop_table a"],
-    "UPDATE a SET b = 1": [],
-    "": [],
-}
 
-
-def _describe_actions(sql: SQL) -> list[str]:
+def describe_ddl_actions(sql: SQL) -> list[str]:
+    """Return the kind and table of each schema change, as in "drop_table a"."""
     return [f"{kind} {table}" for kind, table, _ in find_ddl_actions(sql)]
 
 
-@pytest.mark.parametrize("sql", CASES)
-def test_schema_changes_are_recognized_in_sql(sql: str) -> None:
-    assert _describe_actions(sql) == CASES[sql]
+@pytest.mark.parametrize(
+    ("sql", "kinds_and_tables"),
+    [
+        ("DROP TABLE IF EXISTS a, public.b CASCADE", ["drop_table a", "drop_table b"]),
+        ("ALTER TABLE a RENAME TO c", ["rename_table a"]),
+        ("RENAME TABLE a TO b", ["rename_table a"]),
+        ('alter table "public"."A" rename b to c', ["rename_column A"]),
+        (
+            "ALTER TABLE a DROP COLUMN b, DROP CONSTRAINT x, DROP PRIMARY KEY",
+            ["drop_column a"],
+        ),
+        ("ALTER TABLE a CHANGE b c int, CHANGE `b` `b` text", ["rename_column a"]),
+        ("ALTER TABLE a RENAME CONSTRAINT x TO y", []),
+        ("ALTER TABLE ONLY (a) DROP b", ["drop_column a"]),
+        ('ALTER TABLE IF EXISTS ONLY( s."A" )DROP b', ["drop_column A"]),
+        (
+            "ALTER TABLE a ALTER b SET NOT NULL, ALTER COLUMN c DROP DEFAULT",
+            [
+                "set_not_null a",
+                "drop_default a",
+            ],
+        ),
+        ("ALTER TABLE a ALTER b TYPE numeric(8, 2) USING b::numeric, MODIFY c int", []),
+        ("ALTER TABLE a ADD b int, ADD COLUMN key int NOT NULL DEFAULT 3", []),
+        ("ALTER TABLE a ADD b numeric(8, 2) NOT NULL", ["add_not_null_column a"]),
+        ("ALTER TABLE a ADD CONSTRAINT x CHECK (f(b, c) > 0)", ["add_constraint a"]),
+        (
+            "ALTER TABLE a ADD CONSTRAINT FOREIGN KEY (b) REFERENCES c (d)",
+            ["add_constraint a"],
+        ),
+        (
+            "ALTER TABLE a ADD CONSTRAINT x CHECK (b > 0) NOT VALID",
+            ["add_constraint a"],
+        ),
+        ("ALTER TABLE a ADD CONSTRAINT x UNIQUE USING INDEX y", ["add_unique a"]),
+        ("ALTER TABLE a ADD UNIQUE (b), ADD INDEX i (c)", ["add_unique a"]),
+        ("CREATE INDEX ON ONLY a USING gin (b)", []),
+        ("CREATE UNIQUE INDEX CONCURRENTLY i ON a (lower(b))", ["add_unique a"]),
+        # Tables that the script creates are ignored, and so is SQL that doesn't run.
+        (
+            "CREATE TABLE n (b int); DROP TABLE a; ALTER TABLE n RENAME TO a",
+            ["drop_table a"],
+        ),
+        (
+            "-- don't\nDROP TABLE a; SELECT 'it''s; DROP TABLE b;' /* DROP TABLE c */",
+            ["drop_table a"],
+        ),
+        (
+            "CREATE FUNCTION f() RETURNS trigger "
+            "AS $$ BEGIN DROP TABLE a; END $$ LANGUAGE plpgsql",
+            [],
+        ),
+        (
+            "DO $do$ BEGIN IF x THEN ALTER TABLE a DROP b; END IF; END $do$",
+            ["drop_column a"],
+        ),
+        ("DO 'BEGIN DROP TABLE a; END'", ["drop_table a"]),
+        (
+            'ALTER TABLE "a-b" DROP "c; d", ADD "default" int NOT NULL',
+            [
+                "drop_column a-b",
+                "add_not_null_column a-b",
+            ],
+        ),
+        # Creating a routine or a trigger doesn't run its body.
+        (
+            "CREATE DEFINER = 'a'@'%' PROCEDURE p() "
+            "BEGIN SELECT CASE b WHEN 1 THEN 2 END; "
+            "IF b THEN DROP TABLE a; END IF; DROP TABLE b; BEGIN DROP TABLE c; END; "
+            "CASE b WHEN 1 THEN DROP TABLE d; END CASE; DROP TABLE e; END; "
+            "DROP TABLE f",
+            ["drop_table f"],
+        ),
+        ("CREATE PROCEDURE p() SELECT 1; DROP TABLE a", ["drop_table a"]),
+        (
+            "CREATE PROCEDURE p() BEGIN SELECT begin; END; DROP TABLE a",
+            ["drop_table a"],
+        ),
+        (
+            "CREATE EVENT e ON SCHEDULE AT 1 DO BEGIN DO 1; DROP TABLE a; END",
+            ["drop_table a"],
+        ),
+        ("UPDATE a SET begin = 1; DROP TABLE a", ["drop_table a"]),
+        ("UPDATE a SET b = 1", []),
+        ("", []),
+    ],
+)
+def test_schema_changes_are_recognized_in_sql(
+    sql: str, kinds_and_tables: list[str]
+) -> None:
+    """Only changes that could break a running release are listed."""
+    assert describe_ddl_actions(sql) == kinds_and_tables
 
 
 def test_each_statement_of_a_list_is_read() -> None:
     sql = [("ALTER TABLE a DROP b", None), "DROP TABLE c"]
-    assert _describe_actions(sql) == ["drop_column a", "drop_table c"]
+    assert describe_ddl_actions(sql) == ["drop_column a", "drop_table c"]
 
 
 @pytest.mark.parametrize(
@@ -96,8 +128,8 @@ def test_each_statement_of_a_list_is_read() -> None:
         ("CREATE INDEX\n CONCURRENTLY i ON a (b)", False),
         ("ALTER TABLE a DETACH PARTITION a_2025 CONCURRENTLY", False),
         ("ALTER TABLE a VALIDATE CONSTRAINT c", False),
-        # What looks for the reason of a wait locks the table itself, and must not be
-        # tried again.
+        # Syzygy takes this lock to find out why a statement is waiting, so it must not
+        # be retried like other locking statements.
         ("LOCK TABLE a IN SHARE UPDATE EXCLUSIVE MODE", False),
         ("INSERT INTO a VALUES ('ALTER TABLE a')", False),
         ("(SELECT 1) UNION (SELECT 2)", False),
@@ -164,6 +196,7 @@ def test_statements_that_lock_a_table_are_recognized(
     ],
 )
 def test_statement_that_may_read_a_locked_table_is_recognized(sql: str) -> None:
+    """Each of these blocks writes while it scans or rewrites the table."""
     locking = get_locking(sql, "postgresql")
     assert locking.lock.blocks >= Blocks.WRITES
     assert locking.work or locking.may_rewrite
@@ -220,6 +253,9 @@ def test_sql_that_may_commit_before_it_fails(sql: str) -> None:
 def test_strings_and_comments_end_where_the_server_ends_them(
     vendor: str, first: str
 ) -> None:
+    """The first statement has tricky quotes or comments, but the script is still split
+    at the right semicolon.
+    """
     _, second = parse(f"{first}; SELECT 'a;  b'", vendor)
     assert second.sql == "SELECT 'a;  b'"
 
@@ -228,7 +264,7 @@ def test_script_may_be_larger_than_the_limits_of_sqlparse() -> None:
     rows = ", ".join(["(1, 'a')"] * 10_000)
     nested = "(" * 500 + "1" + ")" * 500
     sql = f"INSERT INTO a VALUES {rows}; SELECT {nested}; DROP TABLE a"
-    assert _describe_actions(sql) == ["drop_table a"]
+    assert describe_ddl_actions(sql) == ["drop_table a"]
 
 
 @pytest.mark.parametrize(
@@ -245,6 +281,7 @@ def test_table_of_a_statement_is_found(sql: str, table: str) -> None:
 
 
 def test_default_is_altered_by_dynamic_sql_but_not_by_a_comment() -> None:
+    """The result lists each table and column whose default changes."""
     sql = """
         -- ALTER TABLE a ALTER b SET DEFAULT 1;
         ALTER TABLE a ALTER c SET DEFAULT ';', ALTER COLUMN "d" DROP DEFAULT;
