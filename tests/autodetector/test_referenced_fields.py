@@ -32,7 +32,7 @@ def make_migrations(name: str, field: models.Field, *, status: int = 0) -> str:
         return run("makemigrations", "shop", "--noinput", status=status)
 
 
-def text(**options: Any) -> models.Field:
+def char_in_column_as_text(**options: Any) -> models.Field:
     return models.CharField(max_length=20, db_column="as_text", **options)
 
 
@@ -47,7 +47,7 @@ def test_field_of_a_many_to_many_target_is_converted(books: Books) -> None:
     books.add(create_model("Reader", books=models.ManyToManyField("shop.Book")))
     roll_out()
 
-    make_migrations("size", text())
+    make_migrations("size", char_in_column_as_text())
     roll_out()
 
     assert column("as_text") == ["7"]
@@ -75,7 +75,7 @@ def test_field_of_a_through_model_is_converted(books: Books) -> None:
     )
     roll_out()
 
-    make_migrations("size", text())
+    make_migrations("size", char_in_column_as_text())
     roll_out()
 
     assert column("as_text") == ["7"]
@@ -92,7 +92,7 @@ def test_field_named_like_a_word_in_a_definition_is_converted(
     books.insert(title="Emma")
     roll_out()
 
-    make_migrations(name, text())
+    make_migrations(name, char_in_column_as_text())
     roll_out()
 
     assert column("as_text") == ["7"]
@@ -119,7 +119,7 @@ def test_field_in_a_check_constraint_is_not_converted(
         migrations.AddConstraint("book", constraint),
     )
 
-    output = make_migrations("name", text(), status=3)
+    output = make_migrations("name", char_in_column_as_text(), status=3)
 
     assert "refers to this field" in output
 
@@ -136,12 +136,12 @@ def test_target_of_a_foreign_key_is_not_converted(books: Books) -> None:
         ),
     )
 
-    output = make_migrations("size", text(unique=True), status=3)
+    output = make_migrations("size", char_in_column_as_text(unique=True), status=3)
 
     assert "refers to this field" in output
 
 
-def follow_recipe(
+def convert_size_to_text_by_recipe(
     removal: Operation, addition: Operation, *, unique: bool = False
 ) -> list[Operation]:
     """Return the migration that "check_migrations --explain alter-type" describes."""
@@ -150,7 +150,7 @@ def follow_recipe(
         migrations.AlterField("book", "size", old),
         removal,
         migrations.RenameField("book", "size", "size_before"),
-        migrations.AddField("book", "size", text(null=True)),
+        migrations.AddField("book", "size", char_in_column_as_text(null=True)),
         addition,
         ConvertFields(
             "book",
@@ -161,7 +161,7 @@ def follow_recipe(
     ]
 
 
-def assert_seven_is_taken(*column_names: str) -> None:
+def assert_duplicate_7_is_rejected(*column_names: str) -> None:
     for name in column_names:
         with pytest.raises(IntegrityError):
             execute(f"INSERT INTO shop_book (title, {name}) VALUES ('Copy', '7')")
@@ -195,7 +195,7 @@ def test_recipe_keeps_both_releases_from_writing_duplicates(books: Books) -> Non
     books.count_as_large()
     before = schema()
     books.add(
-        *follow_recipe(
+        *convert_size_to_text_by_recipe(
             migrations.RemoveConstraint("book", "one_size"),
             migrations.AddConstraint("book", unique),
             unique=True,
@@ -205,22 +205,30 @@ def test_recipe_keeps_both_releases_from_writing_duplicates(books: Books) -> Non
     table_changes = r"ALTER TABLE .shop_book. (ADD CONSTRAINT|DROP (INDEX|COLUMN))"
 
     assert "constraint-gap" not in run("check_migrations")
-    with after_each_statement(table_changes, lambda: assert_seven_is_taken("size")):
+    with after_each_statement(
+        table_changes, lambda: assert_duplicate_7_is_rejected("size")
+    ):
         migrate("--pre-deploy")
-    assert_seven_is_taken("size", "as_text")
+    assert_duplicate_7_is_rejected("size", "as_text")
     execute("INSERT INTO shop_book (title, size) VALUES ('Old', 9)")
     execute("INSERT INTO shop_book (title, as_text) VALUES ('New', '10')")
-    with after_each_statement(table_changes, lambda: assert_seven_is_taken("as_text")):
+    with after_each_statement(
+        table_changes, lambda: assert_duplicate_7_is_rejected("as_text")
+    ):
         migrate()
-    assert_seven_is_taken("as_text")
+    assert_duplicate_7_is_rejected("as_text")
     assert column("as_text") == ["7", "8", "9", "10"]
-    assert "No changes detected" in make_migrations("size", text(null=True))
+    assert "No changes detected" in make_migrations(
+        "size", char_in_column_as_text(null=True)
+    )
 
     migrate("--pre-deploy", "--rollback-to", old_release())
-    assert_seven_is_taken("size", "as_text")
-    with after_each_statement(table_changes, lambda: assert_seven_is_taken("size")):
+    assert_duplicate_7_is_rejected("size", "as_text")
+    with after_each_statement(
+        table_changes, lambda: assert_duplicate_7_is_rejected("size")
+    ):
         migrate("--rollback-to", old_release())
-    assert_seven_is_taken("size")
+    assert_duplicate_7_is_rejected("size")
     assert column("size") == [7, 8, 9, 10]
     assert schema() == before
 
@@ -228,10 +236,13 @@ def test_recipe_keeps_both_releases_from_writing_duplicates(books: Books) -> Non
 def test_constraint_on_two_columns_is_not_enforced_during_the_rollout(
     books: Books,
 ) -> None:
+    """Once the gap is accepted, a duplicate gets in, and ``migrate`` fails until it's
+    deleted.
+    """
     unique = models.UniqueConstraint(fields=["title", "size"], name="one_size")
     books.deploy(size=models.IntegerField(null=True), options={"constraints": [unique]})
     books.insert(title="Emma", size=7)
-    operations = follow_recipe(
+    operations = convert_size_to_text_by_recipe(
         migrations.RemoveConstraint("book", "one_size"),
         migrations.AddConstraint("book", unique),
     )
