@@ -1,4 +1,4 @@
-"""The settings: what they may be, and what is said about the others."""
+"""Reading the settings, and reporting invalid values."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ def test_stage_of_a_migration_takes_precedence_over_that_of_its_app(
     getter: Callable[..., Any], setting: str, settings: Any
 ) -> None:
     assert getter("shop", "0001_initial") is None
+
     setattr(
         settings,
         setting,
@@ -49,18 +50,21 @@ def test_third_party_apps_fall_back_to_pre_deploy_by_default(settings: Any) -> N
     assert not conf.is_third_party("shop")
     assert not conf.is_third_party("missing")
     assert conf.get_fallback("auth", "0001_initial") is Stage.PRE_DEPLOY
+
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = "post_deploy"
     assert conf.get_fallback("auth", "0001_initial") is Stage.POST_DEPLOY
     assert conf.get_fallback("shop", "0001_initial") is None
+
     settings.MIGRATION_STAGES_FALLBACK = {"auth": Stage.PRE_DEPLOY}
     assert conf.get_fallback("auth", "0001_initial") is Stage.PRE_DEPLOY
+
     settings.MIGRATION_STAGES_FALLBACK = {}
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     assert conf.get_fallback("auth", "0001_initial") is None
 
 
 @pytest.mark.parametrize(
-    ("settings_file", "app", "expected"),
+    ("settings_file", "app", "is_third_party"),
     [
         ("src/project/settings.py", "src/shop", False),
         ("src/project/settings.py", "site-packages/shop", True),
@@ -73,10 +77,14 @@ def test_third_party_apps_fall_back_to_pre_deploy_by_default(settings: Any) -> N
 def test_apps_of_an_installed_project_are_not_third_party(
     settings_file: str,
     app: str,
-    expected: bool,
+    is_third_party: bool,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """An app in site-packages is third-party unless it was installed along with the
+    settings module. Two distributions are installed, and each lists its files in
+    RECORD.
+    """
     records = {
         "project": "project/settings.py,,\nshop/apps.py,,\n",
         "pay": "payments/apps.py,,\n",
@@ -87,15 +95,19 @@ def test_apps_of_an_installed_project_are_not_third_party(
         (folder / "RECORD").write_text(record)
     monkeypatch.setattr(tests.settings, "__file__", str(tmp_path / settings_file))
     monkeypatch.setattr(apps.get_app_config("shop"), "path", str(tmp_path / app))
-    assert conf.is_third_party("shop") is expected
+
+    assert conf.is_third_party("shop") is is_third_party
 
 
 def test_lock_timeout_has_a_default_for_each_database(settings: Any) -> None:
     postgresql, mysql = PostgreSQLBackend(connection), MySQLBackend(connection)
     backends = [postgresql, mysql, SQLiteBackend(connection)]
+
     assert [backend.locks.get_lock_timeout() for backend in backends] == [0.2, 1, None]
+
     settings.MIGRATION_LOCK_TIMEOUT = 5
     assert [backend.locks.get_lock_timeout() for backend in backends] == [5, 5, None]
+
     settings.MIGRATION_LOCK_TIMEOUT = None
     assert postgresql.locks.get_lock_timeout() is None
 
@@ -107,8 +119,10 @@ def test_quorum_backend_is_built_from_a_path_or_a_dictionary(
     setting: str, settings: Any
 ) -> None:
     assert conf.get_quorum_backend() is None
+
     setattr(settings, setting, "collections.OrderedDict")
     assert conf.get_quorum_backend() == {}
+
     setattr(
         settings, setting, {"backend": "collections.OrderedDict", "alias": "shared"}
     )
@@ -175,6 +189,7 @@ def test_malformed_setting_is_named_with_its_wrong_value(
 ) -> None:
     setattr(settings, setting, value)
     (message,) = conf.find_malformed()
+
     assert message.startswith(f"{setting} can't be {wrong}")
     assert "\n" not in message
     with pytest.raises(ImproperlyConfigured, match=setting):

@@ -1,4 +1,4 @@
-"""A transcript notices each change of what a command says or does."""
+"""A transcript captures any change in what a command prints or does."""
 
 from pathlib import Path
 
@@ -12,15 +12,12 @@ from tests.support.sources import write
 
 pytestmark = pytest.mark.slow
 
-OPERATIONS = """
-    m.RunSQL("UPDATE shop_book SET title = 'a'"),
-    m.RunSQL([("UPDATE shop_book SET title = %s", ["b"])]),
-    m.RunPython(lambda *_: sys.exit(7), m.RunPython.noop),
-"""
 
+def record_migrate(books: Books, path: Path, operations: str, *options: str) -> str:
+    """Run ``migrate`` in a new process, with these operations as the only ones pending.
 
-def record(books: Books, path: Path, operations: str, *options: str) -> str:
-    """Return the transcript of a ``migrate`` in a process of its own."""
+    Return its transcript.
+    """
     empty_database("default")
     migrate("shop", "0001")
     write(books, 2, operations, head="import sys")
@@ -36,17 +33,29 @@ def record(books: Books, path: Path, operations: str, *options: str) -> str:
 def test_transcript_has_what_a_command_does(
     books: Books, tmp_path: Path, old: str, new: str
 ) -> None:
+    """Transcripts differ if, and only if, the migration's source was edited."""
     books.deploy()
-    before = record(books, tmp_path / "before", OPERATIONS)
-    after = record(books, tmp_path / "after", OPERATIONS.replace(old, new))
+    operations = """
+        migrations.RunSQL("UPDATE shop_book SET title = 'a'"),
+        migrations.RunSQL([("UPDATE shop_book SET title = %s", ["b"])]),
+        migrations.RunPython(lambda *_: sys.exit(7), migrations.RunPython.noop),
+    """
+
+    before = record_migrate(books, tmp_path / "before", operations)
+    after = record_migrate(books, tmp_path / "after", operations.replace(old, new))
+
     assert (before == after) == (old == new)
 
 
 @pytest.mark.parametrize("option", ["--plan", "--pre-deploy"], ids=["output", "error"])
 def test_transcript_has_each_word(books: Books, tmp_path: Path, option: str) -> None:
     books.deploy()
-    rename = 'm.RenameField("book", "title", "name")'
-    before = record(books, tmp_path / "before", rename, option)
-    after = record(books, tmp_path / "after", rename.replace('"name', '"word'), option)
+    rename = 'migrations.RenameField("book", "title", "name")'
+
+    before = record_migrate(books, tmp_path / "before", rename, option)
+    after = record_migrate(
+        books, tmp_path / "after", rename.replace('"name', '"word'), option
+    )
+
     assert "Rename field title on book to name" in before
     assert "Rename field title on book to word" in after
