@@ -1,4 +1,4 @@
-"""Changes that are safe go out, and similar ones that aren't are still held back."""
+"""Safe changes run before the rollout, while similar unsafe ones are held back."""
 
 from typing import Any
 
@@ -20,35 +20,22 @@ from django.db.models import (
     UniqueConstraint,
 )
 
+from syzygy import Stage
 from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import Books
 from tests.support.changes import develop
-from tests.support.commands import migrate
+from tests.support.commands import migrate, run
 from tests.support.fields import char, refer
-from tests.support.marks import only_postgresql, only_servers
+from tests.support.marks import only_mysql, only_postgresql, only_servers
 from tests.support.planned import migrate_as_planned
 from tests.support.rollbacks import old_release
 from tests.support.sql import applied, column, execute
 
-ID = "id", BigAutoField(primary_key=True)
-ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(default=1))
+ID_FIELD = "id", BigAutoField(primary_key=True)
 
 
-def insert_book(title: str, n: object = "NULL") -> None:
-    """Insert a book as the old release does."""
-    execute(f"INSERT INTO shop_book (title, n) VALUES ('{title}', {n})")
-
-
-def assert_refused(match: str) -> None:
-    """Assert that the pre-deploy stage is refused, and applies nothing."""
-    before = applied()
-    with pytest.raises(CommandError, match=match):
-        migrate("--pre-deploy")
-    assert applied() == before
-
-
-# The check of a new column
+# Check constraints on new columns
 
 
 @only_postgresql
@@ -56,6 +43,10 @@ def assert_refused(match: str) -> None:
 def test_check_of_new_column_is_validated_online(
     books: Books, settings: Any, options: dict[str, Any]
 ) -> None:
+    """Each PositiveIntegerField's check is validated separately and named as in Django.
+
+    That holds even if the usual name is taken or too long.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.execute_in_both(
@@ -71,12 +62,16 @@ def test_check_of_new_column_is_validated_online(
             for name in names
         ]
     )
+
     steps = migrate_as_planned("--pre-deploy", verbosity=0)
+
     validations = [sql for step in steps for sql in step["sql"] if "VALIDATE" in sql]
     assert len(validations) == len(names)
     with pytest.raises(IntegrityError, match="shop_book_stock_check"):
         execute("UPDATE shop_book SET stock = -1")
-    insert_book("b")
+
+    # The old release can still insert rows.
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', NULL)")
     execute("DELETE FROM shop_book WHERE title = 'b'")
     migrate_as_planned(verbosity=0)
     books.assert_same_as_django()
@@ -85,48 +80,57 @@ def test_check_of_new_column_is_validated_online(
 # AddConstraintNotValid and ValidateConstraint
 
 
-@pytest.fixture
-def validated(books: Books) -> Books:
-    """The books, with pending migrations that add a check and validate it."""
-    from django.contrib.postgres import operations  # It needs psycopg.
+@only_postgresql
+def test_unrelated_migrations_overtake_a_validation(books: Books) -> None:
+    from django.contrib.postgres import operations  # This needs psycopg.
 
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     check = CheckConstraint(condition=Q(n__gt=0), name="positive")
     books.add(operations.AddConstraintNotValid("Book", check))
     books.add(operations.ValidateConstraint("Book", "positive"))
-    return books
+    books.add(migrations.AddField("Book", "stock", IntegerField(default=1)))
+    books.add(migrations.RunSQL("UPDATE shop_book SET stock = 2", ""))
 
-
-@only_postgresql
-def test_unrelated_migrations_overtake_a_validation(validated: Books) -> None:
-    validated.add(ADD_STOCK)
-    validated.add(migrations.RunSQL("UPDATE shop_book SET stock = 2", ""))
     migrate("--pre-deploy")
+
     assert applied() == ["0001", "0004", "0005"]
-    insert_book("b", -1)
+    # The check doesn't exist yet.
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', -1)")
     execute("DELETE FROM shop_book WHERE title = 'b'")
+
     migrate()
-    validated.assert_same_as_django()
+    books.assert_same_as_django()
 
 
 @only_postgresql
 def test_removal_of_the_constraint_does_not_overtake_its_validation(
-    validated: Books,
+    books: Books,
 ) -> None:
-    validated.add(migrations.RemoveConstraint("Book", "positive"))
-    assert_refused("lifts a restriction")
+    from django.contrib.postgres import operations  # This needs psycopg.
+
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    check = CheckConstraint(condition=Q(n__gt=0), name="positive")
+    books.add(operations.AddConstraintNotValid("Book", check))
+    books.add(operations.ValidateConstraint("Book", "positive"))
+    books.add(migrations.RemoveConstraint("Book", "positive"))
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "lifts a restriction" in error
+    assert applied() == ["0001"]
 
 
 # SQL that drops what the models no longer have
 
-DROP_CODE = "ALTER TABLE shop_book DROP COLUMN code"
-DROP_TAGS = "DROP TABLE shop_book_tags; DROP TABLE shop_tag"
 
+def deploy_with_code_and_tags_removed_from_state(books: Books) -> None:
+    """Apply 0001 and 0002, which leave behind a column and tables with no model.
 
-@pytest.fixture
-def forgotten(books: Books) -> Books:
-    """The books, after a release has removed fields and a model from the state."""
+    The column is "code", which is "abc" in the only book. The tables are shop_tag and
+    shop_book_tags.
+    """
     books.deploy(n=IntegerField(null=True), code=char(null=True))
     books.insert(title="a", n=1, code="abc")
     removals = [
@@ -135,109 +139,153 @@ def forgotten(books: Books) -> Books:
         migrations.DeleteModel("Tag"),
     ]
     books.add(
-        migrations.CreateModel("Tag", [ID]),
+        migrations.CreateModel("Tag", [ID_FIELD]),
         migrations.AddField("Book", "tags", ManyToManyField("shop.Tag")),
         migrations.SeparateDatabaseAndState(state_operations=removals),
     )
     migrate()
-    return books
 
 
-def test_additions_overtake_sql_that_drops(forgotten: Books) -> None:
-    forgotten.add(migrations.RunSQL(f"{DROP_CODE}; {DROP_TAGS}"))
+def test_additions_overtake_sql_that_drops(books: Books) -> None:
+    deploy_with_code_and_tags_removed_from_state(books)
+    books.add(
+        migrations.RunSQL(
+            "ALTER TABLE shop_book DROP COLUMN code; "
+            "DROP TABLE shop_book_tags; DROP TABLE shop_tag"
+        )
+    )
     # SQLite copies the table for the new field.
-    forgotten.add(ADD_STOCK, migrations.CreateModel("Shelf", [ID, ("code", char())]))
+    books.add(
+        migrations.AddField("Book", "stock", IntegerField(default=1)),
+        migrations.CreateModel("Shelf", [ID_FIELD, ("code", char())]),
+    )
+
     migrate_as_planned("--pre-deploy", verbosity=0)
     assert applied() == ["0001", "0002", "0004"]
     assert column("code") == ["abc"]
     migrate_as_planned(verbosity=0)
-    forgotten.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
-def test_rollback_keeps_the_column_of_an_overtaken_drop(forgotten: Books) -> None:
-    forgotten.add(migrations.RunSQL(DROP_CODE))
-    forgotten.add(
+def test_rollback_keeps_the_column_of_an_overtaken_drop(books: Books) -> None:
+    deploy_with_code_and_tags_removed_from_state(books)
+    books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN code"))
+    books.add(
         migrations.AddField("Book", "stock", IntegerField(default=1, db_index=True))
     )
+
     migrate("--pre-deploy")
     migrate("--pre-deploy", "shop", "0002")
     migrate("shop", "0002")
+
     assert applied() == ["0001", "0002"]
     assert column("code") == ["abc"]
 
 
-def test_addition_overtakes_sql_that_follows_a_postponed_drop(forgotten: Books) -> None:
-    forgotten.add(migrations.RemoveField("Book", "n"))
-    forgotten.add(migrations.RunSQL(DROP_CODE))
-    forgotten.add(ADD_STOCK)
+def test_addition_overtakes_sql_that_follows_a_postponed_drop(books: Books) -> None:
+    deploy_with_code_and_tags_removed_from_state(books)
+    books.add(migrations.RemoveField("Book", "n"))
+    books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN code"))
+    books.add(migrations.AddField("Book", "stock", IntegerField(default=1)))
+
     migrate("--pre-deploy")
     assert applied() == ["0001", "0002", "0005"]
     migrate()
-    forgotten.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
 @pytest.mark.parametrize(
     ("sql", "operation"),
     [
-        (
-            DROP_CODE,
+        pytest.param(
+            "ALTER TABLE shop_book DROP COLUMN code",
             migrations.AddField("Book", "isbn", char(null=True, db_column="CODE")),
+            id="same-column",
         ),
-        (DROP_CODE, migrations.RunSQL("DELETE FROM shop_book")),
-        (f"{DROP_CODE}, ALTER COLUMN n SET DEFAULT 1", ADD_STOCK),
-        (
-            f"DROP INDEX IF EXISTS by_n; {DROP_CODE}",
+        pytest.param(
+            "ALTER TABLE shop_book DROP COLUMN code",
+            migrations.RunSQL("DELETE FROM shop_book"),
+            id="delete",
+        ),
+        pytest.param(
+            "ALTER TABLE shop_book DROP COLUMN code, ALTER COLUMN n SET DEFAULT 1",
+            migrations.AddField("Book", "stock", IntegerField(default=1)),
+            id="sql-does-more",
+        ),
+        pytest.param(
+            "DROP INDEX IF EXISTS by_n; ALTER TABLE shop_book DROP COLUMN code",
             migrations.AddIndex("Book", Index(fields=["n"], name="by_n")),
+            id="same-index",
         ),
-        (DROP_TAGS, migrations.CreateModel("Tag", [ID])),
-        (DROP_TAGS, migrations.AddField("Book", "tags", ManyToManyField("shop.Book"))),
+        pytest.param(
+            "DROP TABLE shop_book_tags; DROP TABLE shop_tag",
+            migrations.CreateModel("Tag", [ID_FIELD]),
+            id="same-table",
+        ),
+        pytest.param(
+            "DROP TABLE shop_book_tags; DROP TABLE shop_tag",
+            migrations.AddField("Book", "tags", ManyToManyField("shop.Book")),
+            id="same-join-table",
+        ),
     ],
 )
-def test_what_may_need_the_drop_does_not_overtake_it(
-    forgotten: Books, sql: str, operation: Any
+def test_operation_that_may_depend_on_a_drop_does_not_overtake_it(
+    books: Books, sql: str, operation: Any
 ) -> None:
-    forgotten.add(migrations.RunSQL(sql))
-    forgotten.add(operation)
-    assert_refused("It depends on shop.0003_step")
+    deploy_with_code_and_tags_removed_from_state(books)
+    books.add(migrations.RunSQL(sql))
+    books.add(operation)
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "It depends on shop.0003_step" in error
+    assert applied() == ["0001", "0002"]
 
 
 # Unique constraints that the old release can't violate
 
 
-def new_unique(*fields: str, name: str = "new", **options: Any) -> UniqueConstraint:
-    return UniqueConstraint(fields=fields, name=name, **options)
-
-
-def is_postponed(books: Books) -> bool:
-    """Run the pre-deploy stage, and return whether it postpones the last migration."""
-    migrate("--pre-deploy")
-    return f"{books.count:04}" not in applied()
-
-
-ADD_WEAKER = migrations.AddConstraint("Book", new_unique("title", "n"))
-ONE_TITLE = {"constraints": [new_unique("title", name="old")]}
-REMOVE_OLD = migrations.RemoveConstraint("Book", "old")
-
-
 @pytest.mark.parametrize(
     "operations",
     [
-        [REMOVE_OLD, ADD_WEAKER],
-        [REMOVE_OLD, migrations.AlterUniqueTogether("Book", {("n", "title")})],
-        [REMOVE_OLD, migrations.AlterField("Book", "title", char(unique=True))],
+        [
+            migrations.RemoveConstraint("Book", "old"),
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["title", "n"], name="new")
+            ),
+        ],
+        [
+            migrations.RemoveConstraint("Book", "old"),
+            migrations.AlterUniqueTogether("Book", {("n", "title")}),
+        ],
+        [
+            migrations.RemoveConstraint("Book", "old"),
+            migrations.AlterField("Book", "title", char(unique=True)),
+        ],
     ],
 )
 def test_weaker_unique_constraint_replaces_the_old_one_at_once(
     books: Books, operations: list[Any]
 ) -> None:
-    books.deploy(n=IntegerField(null=True), options=ONE_TITLE)
+    """The old release only writes unique titles, so it can't violate the new one."""
+    books.deploy(
+        n=IntegerField(null=True),
+        options={"constraints": [UniqueConstraint(fields=["title"], name="old")]},
+    )
     books.insert(title="a", n=1)
     books.add(*operations)
-    assert not is_postponed(books)
+
+    migrate("--pre-deploy")
+
+    assert "0002" in applied()
     with pytest.raises(IntegrityError):
-        insert_book("a", 1)
+        execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)")
+
     migrate()
     books.assert_same_as_django()
+
     # In a rollback, it stays until the new release has stopped.
     migrate("--pre-deploy", "shop", "0001")
     assert applied() == ["0001", "0002"]
@@ -246,51 +294,83 @@ def test_weaker_unique_constraint_replaces_the_old_one_at_once(
 @pytest.mark.parametrize(
     ("old", "earlier", "new"),
     [
-        (new_unique("title", "n", name="old"), [], new_unique("title")),
-        (
-            new_unique("title", name="old", condition=Q(n=1)),
+        pytest.param(
+            UniqueConstraint(fields=["title", "n"], name="old"),
             [],
-            new_unique("title", "n"),
+            UniqueConstraint(fields=["title"], name="new"),
+            id="fewer-fields",
         ),
-        (
-            new_unique("title", name="old", deferrable=Deferrable.DEFERRED),
+        pytest.param(
+            UniqueConstraint(fields=["title"], name="old", condition=Q(n=1)),
             [],
-            new_unique("title", "n"),
+            UniqueConstraint(fields=["title", "n"], name="new"),
+            id="old-is-partial",
         ),
-        (new_unique("n", name="old"), [], new_unique("n", nulls_distinct=False)),
-        # The old release doesn't have the constraint that implies the new one.
-        (
-            new_unique("id", name="old"),
+        pytest.param(
+            UniqueConstraint(
+                fields=["title"], name="old", deferrable=Deferrable.DEFERRED
+            ),
+            [],
+            UniqueConstraint(fields=["title", "n"], name="new"),
+            id="old-is-deferred",
+        ),
+        pytest.param(
+            UniqueConstraint(fields=["n"], name="old"),
+            [],
+            UniqueConstraint(fields=["n"], name="new", nulls_distinct=False),
+            id="nulls-not-distinct",
+        ),
+        pytest.param(
+            UniqueConstraint(fields=["id"], name="old"),
             [migrations.AlterField("Book", "title", char(unique=True))],
-            new_unique("title", "n"),
+            UniqueConstraint(fields=["title", "n"], name="new"),
+            id="implied-by-a-new-one",
         ),
-        (
-            new_unique("title", name="old"),
+        pytest.param(
+            UniqueConstraint(fields=["title"], name="old"),
             [migrations.AlterField("Book", "title", char(5))],
-            new_unique("title", "n"),
+            UniqueConstraint(fields=["title", "n"], name="new"),
+            id="shorter-field",
         ),
     ],
 )
 def test_unique_constraint_that_the_old_release_may_violate_is_postponed(
     books: Books, old: UniqueConstraint, earlier: list[Any], new: UniqueConstraint
 ) -> None:
+    """The ``old`` constraint doesn't guarantee that the ``new`` one holds."""
     books.deploy(n=IntegerField(null=True), options={"constraints": [old]})
     books.add(*earlier)
     books.add(migrations.AddConstraint("Book", new))
-    assert is_postponed(books)
+
+    migrate("--pre-deploy")
+
+    assert "0003" not in applied()
 
 
 def test_old_constraint_implies_nothing_under_another_collation(books: Books) -> None:
-    """For the old release, "a" and "A" may be different titles."""
+    """The old release may write both "a" and "A", which may now count as equal."""
     collations = {"sqlite": "nocase", "postgresql": "C", "mysql": "utf8mb4_unicode_ci"}
     title = char(db_collation=collations[VENDOR])
-    books.deploy(n=IntegerField(null=True), options=ONE_TITLE)
+    books.deploy(
+        n=IntegerField(null=True),
+        options={"constraints": [UniqueConstraint(fields=["title"], name="old")]},
+    )
     books.insert(title="a", n=1)
-    books.add_pre_deploy(REMOVE_OLD, migrations.AlterField("Book", "title", title))
-    books.add(ADD_WEAKER)
+    books.add(
+        migrations.RemoveConstraint("Book", "old"),
+        migrations.AlterField("Book", "title", title),
+        stage=Stage.PRE_DEPLOY,
+    )
+    books.add(
+        migrations.AddConstraint(
+            "Book", UniqueConstraint(fields=["title", "n"], name="new")
+        )
+    )
     books.project.accept_gaps()
+
     migrate("--pre-deploy")
-    insert_book("A", 1)
+    execute("INSERT INTO shop_book (title, n) VALUES ('A', 1)")
+
     assert applied() == ["0001", "0002"]
 
 
@@ -298,6 +378,10 @@ def test_old_constraint_implies_nothing_under_another_collation(books: Books) ->
 def test_constraint_that_a_postponed_migration_has_lifted_implies_nothing(
     books: Books, names: tuple[str, ...]
 ) -> None:
+    """The unique title in 0001 is being replaced by 0002, which is still postponed.
+
+    It doesn't make 0003's constraint safe, so duplicates can still be inserted.
+    """
     options = {"unique_together": {("title",)}}
     fields = {name: char(null=True) for name in ("n", "code", "note")}
     books.deploy(options=options, **fields)
@@ -306,24 +390,36 @@ def test_constraint_that_a_postponed_migration_has_lifted_implies_nothing(
         migrations.RemoveField("Book", "code"),
     )
     migrate("--pre-deploy")
-    books.add(migrations.AddConstraint("Book", new_unique(*names)))
+    books.add(
+        migrations.AddConstraint("Book", UniqueConstraint(fields=names, name="new"))
+    )
     books.project.accept_gaps()
-    assert is_postponed(books)
+
+    migrate("--pre-deploy")
+
+    assert "0003" not in applied()
     execute("INSERT INTO shop_book (title, note) VALUES ('a', 'b'), ('a', 'b')")
 
 
 def test_weaker_unique_together_can_follow_a_postponed_migration(books: Books) -> None:
+    """It's postponed along with the migration before it, rather than refused."""
     options = {"unique_together": {("title",)}}
     books.deploy(n=IntegerField(null=True), options=options)
     books.insert(title="a", n=1)
-    books.add(migrations.RunSQL("UPDATE shop_book SET n = n", ""), stage="post_deploy")
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET n = n", ""), stage=Stage.POST_DEPLOY
+    )
     books.add(migrations.AlterUniqueTogether("Book", {("title", "n")}))
     books.project.accept_gaps()
-    assert is_postponed(books)
-    insert_book("a", 2)
+
+    migrate("--pre-deploy")
+
+    assert "0003" not in applied()
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 2)")
 
 
 def test_weaker_unique_together_can_share_a_post_deploy_migration(books: Books) -> None:
+    """It's postponed along with the rest of its migration, rather than refused."""
     options = {"unique_together": {("title",)}}
     books.deploy(n=IntegerField(null=True), code=char(null=True), options=options)
     books.add(
@@ -332,17 +428,18 @@ def test_weaker_unique_together_can_share_a_post_deploy_migration(books: Books) 
         migrations.RemoveField("Book", "code"),
     )
     books.project.accept_gaps()
-    assert is_postponed(books)
-    insert_book("a", 1)
-    insert_book("a", 2)
+
+    migrate("--pre-deploy")
+
+    assert "0002" not in applied()
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)")
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 2)")
 
 
 # Checks that the old release can't violate
 
-ADD_SIZE = migrations.AddField("Book", "size", IntegerField(null=True))
 
-
-def add_check(condition: Q) -> migrations.AddConstraint:
+def add_book_check(condition: Q) -> migrations.AddConstraint:
     return migrations.AddConstraint(
         "Book", CheckConstraint(condition=condition, name="valid")
     )
@@ -359,80 +456,105 @@ def add_check(condition: Q) -> migrations.AddConstraint:
 def test_check_that_null_satisfies_is_added_with_its_field(
     books: Books, condition: Q
 ) -> None:
+    """The old release leaves the new column NULL, so the check can run pre-deploy."""
     books.deploy(n=IntegerField(null=True))
-    books.add(ADD_SIZE, add_check(condition))
-    assert not is_postponed(books)
-    insert_book("a")
+    books.add(
+        migrations.AddField("Book", "size", IntegerField(null=True)),
+        add_book_check(condition),
+    )
+
+    migrate("--pre-deploy")
+
+    assert "0002" in applied()
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', NULL)")
     with pytest.raises(IntegrityError):
         execute("UPDATE shop_book SET size = 0")
-
-
-POSITIVE = Q(size__gt=0)
 
 
 @pytest.mark.parametrize(
     ("field", "condition", "later"),
     [
-        (IntegerField(null=True), Q(size__isnull=False), []),
-        (IntegerField(null=True), ~(Q(size__isnull=True) | Q(size=1)), []),
-        (IntegerField(null=True), ~Q(size=None), []),
-        (IntegerField(null=True), POSITIVE & Q(n__gt=0), []),
-        (IntegerField(null=True, default=0), POSITIVE, []),
-        (IntegerField(null=True, db_default=0), POSITIVE, []),
-        (
+        pytest.param(IntegerField(null=True), Q(size__isnull=False), [], id="not-null"),
+        pytest.param(
             IntegerField(null=True),
-            POSITIVE,
-            [migrations.AlterField("Book", "size", IntegerField(default=0))],
+            ~(Q(size__isnull=True) | Q(size=1)),
+            [],
+            id="negated",
         ),
-        (
+        pytest.param(IntegerField(null=True), ~Q(size=None), [], id="not-none"),
+        pytest.param(
+            IntegerField(null=True), Q(size__gt=0) & Q(n__gt=0), [], id="old-column"
+        ),
+        pytest.param(
+            IntegerField(null=True, default=0), Q(size__gt=0), [], id="default"
+        ),
+        pytest.param(
+            IntegerField(null=True, db_default=0), Q(size__gt=0), [], id="db-default"
+        ),
+        pytest.param(
             IntegerField(null=True),
-            POSITIVE,
+            Q(size__gt=0),
+            [migrations.AlterField("Book", "size", IntegerField(default=0))],
+            id="later-default",
+        ),
+        pytest.param(
+            IntegerField(null=True),
+            Q(size__gt=0),
             [
                 ConvertFields("Book", {"size": F("n")}, {"n": F("size")}),
                 migrations.RemoveField("Book", "n"),
             ],
+            id="later-conversion",
         ),
     ],
 )
 def test_check_that_the_old_release_may_violate_is_postponed(
     books: Books, field: Any, condition: Q, later: list[Any]
 ) -> None:
+    """The check rejects NULL, involves an old column, or sees a filled-in value."""
     books.deploy(n=IntegerField(null=True))
     books.add(migrations.AddField("Book", "size", field))
-    books.add(add_check(condition))
+    books.add(add_book_check(condition))
     books.add(*later)
+
     migrate("--pre-deploy")
     assert "0003" not in applied()
-    insert_book("a", 0)
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 0)")
 
 
 def test_check_from_makemigrations_can_wait_for_a_later_default(books: Books) -> None:
-    check = CheckConstraint(condition=POSITIVE, name="valid")
-    checked = {"Book.size": IntegerField(null=True), "Book": {"constraints": [check]}}
-    steps: list[Any] = [
-        {"Book.title": char()},
-        checked,
+    """Three runs of ``makemigrations`` add a book, a checked field and its default.
+
+    The default violates the check, which mustn't break the old release's inserts.
+    """
+    check = CheckConstraint(condition=Q(size__gt=0), name="valid")
+    model_changes: list[Any] = [
+        {"Book.size": IntegerField(null=True), "Book": {"constraints": [check]}},
         {"Book.size": IntegerField(default=0)},
     ]
-    state = ProjectState()
-    for step in steps:
-        state = develop(books.project, state, step, disable_syzygy=False)
-        if not applied():
-            migrate()
+    state = develop(
+        books.project, ProjectState(), {"Book.title": char()}, disable_syzygy=False
+    )
+    migrate()
+    for change in model_changes:
+        state = develop(books.project, state, change, disable_syzygy=False)
+
     migrate("--pre-deploy")
+
     execute("INSERT INTO shop_book (title) VALUES ('a')")
 
 
 # Unique indexes in RunSQL
 
-UNIQUE_TITLE = "CREATE UNIQUE INDEX one ON shop_book (title)"
-
 
 @pytest.mark.parametrize(
     "sql",
     [
-        UNIQUE_TITLE,
-        f"DELETE FROM shop_book WHERE title = ''; {UNIQUE_TITLE}",
+        "CREATE UNIQUE INDEX one ON shop_book (title)",
+        (
+            "DELETE FROM shop_book WHERE title = ''; "
+            "CREATE UNIQUE INDEX one ON shop_book (title)"
+        ),
         pytest.param(
             "ALTER TABLE shop_book ADD CONSTRAINT one UNIQUE (title)",
             marks=only_servers,
@@ -445,21 +567,27 @@ UNIQUE_TITLE = "CREATE UNIQUE INDEX one ON shop_book (title)"
             marks=only_postgresql,
         ),
         pytest.param(
-            [UNIQUE_TITLE, "ALTER TABLE shop_book ADD UNIQUE USING INDEX one"],
+            [
+                "CREATE UNIQUE INDEX one ON shop_book (title)",
+                "ALTER TABLE shop_book ADD UNIQUE USING INDEX one",
+            ],
             marks=only_postgresql,
         ),
     ],
 )
-def test_unique_index_of_sql_is_postponed(books: Books, sql: Any) -> None:
+def test_unique_index_in_sql_is_postponed(books: Books, sql: Any) -> None:
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.add(migrations.RunSQL(sql), atomic=False)
     books.add(migrations.AddField("Book", "note", char(null=True)))
+
     migrate("--pre-deploy")
     assert applied() == ["0001", "0003"]
-    insert_book("a", 2)
+    # The old release can still write a duplicate.
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 2)")
     execute("DELETE FROM shop_book WHERE n = 2")
     migrate()
+
     books.assert_same_as_django()
 
 
@@ -468,11 +596,11 @@ def test_unique_index_of_sql_is_postponed(books: Books, sql: Any) -> None:
     [
         [migrations.RunSQL("CREATE UNIQUE INDEX one ON shop_book (title, n)")],
         [
-            ADD_SIZE,
+            migrations.AddField("Book", "size", IntegerField(null=True)),
             migrations.RunSQL("CREATE UNIQUE INDEX one ON shop_book (title, size)"),
         ],
         [
-            migrations.CreateModel("Shelf", [ID, ("title", char())]),
+            migrations.CreateModel("Shelf", [ID_FIELD, ("title", char())]),
             migrations.RunSQL("CREATE UNIQUE INDEX one ON shop_shelf (title)"),
         ],
     ],
@@ -480,30 +608,42 @@ def test_unique_index_of_sql_is_postponed(books: Books, sql: Any) -> None:
 def test_unique_index_that_the_old_release_obeys_is_not_postponed(
     books: Books, operations: list[Any]
 ) -> None:
+    """The index includes a new or already unique column, or is on a new table."""
     books.deploy(n=IntegerField(null=True, unique=True))
     books.add(*operations)
-    assert not is_postponed(books)
-    insert_book("a", 1)
-    insert_book("a", 2)
+
+    migrate("--pre-deploy")
+
+    assert "0002" in applied()
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)")
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 2)")
 
 
 @pytest.mark.parametrize(
     ("operations", "reason"),
     [
         (
-            [migrations.RunSQL(f"ALTER TABLE shop_book ADD x integer; {UNIQUE_TITLE}")],
-            "its own RunSQL",
-        ),
-        (
             [
-                ADD_STOCK,
-                migrations.RunSQL(f"UPDATE shop_book SET stock = n; {UNIQUE_TITLE}"),
+                migrations.RunSQL(
+                    "ALTER TABLE shop_book ADD x integer; "
+                    "CREATE UNIQUE INDEX one ON shop_book (title)"
+                )
             ],
             "its own RunSQL",
         ),
         (
             [
-                ADD_STOCK,
+                migrations.AddField("Book", "stock", IntegerField(default=1)),
+                migrations.RunSQL(
+                    "UPDATE shop_book SET stock = n; "
+                    "CREATE UNIQUE INDEX one ON shop_book (title)"
+                ),
+            ],
+            "its own RunSQL",
+        ),
+        (
+            [
+                migrations.AddField("Book", "stock", IntegerField(default=1)),
                 migrations.RunSQL("CREATE UNIQUE INDEX one ON shop_book (stock)"),
             ],
             "has to run after",
@@ -513,144 +653,236 @@ def test_unique_index_that_the_old_release_obeys_is_not_postponed(
 def test_unique_index_next_to_a_new_column_is_refused(
     books: Books, operations: list[Any], reason: str
 ) -> None:
+    """The column is needed before the rollout, but the index has to come after."""
     books.deploy(n=IntegerField(null=True))
     books.add(*operations)
-    assert_refused(reason)
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert reason in error
+    assert applied() == ["0001"]
 
 
-# A constraint for which the server gets no statement
+# Constraints that Django omits because the database doesn't support them
 
-# MySQL and MariaDB omit both, and SQLite omits the second one.
-CONDITIONAL = UniqueConstraint(fields=["title"], condition=Q(n=1), name="one")
-DEFERRED = UniqueConstraint(
-    fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
-)
-ADD_NOTE = migrations.AddField("Book", "note", char(null=True))
-with_omitted_constraint = pytest.mark.skipif(
+# MySQL and MariaDB omit conditional and deferrable ones. SQLite omits deferrable ones.
+without_deferrable_constraints = pytest.mark.skipif(
     VENDOR == "postgresql", reason="PostgreSQL creates all constraints."
 )
 
 
-@pytest.mark.parametrize("constraint", [CONDITIONAL, DEFERRED], ids=["where", "defer"])
-def test_split_is_demanded_only_if_the_server_creates_the_constraint(
+@pytest.mark.parametrize(
+    "constraint",
+    [
+        pytest.param(
+            UniqueConstraint(fields=["title"], condition=Q(n=1), name="one"),
+            id="conditional",
+            marks=pytest.mark.skipif(VENDOR == "mysql", reason="MySQL omits it."),
+        ),
+        pytest.param(
+            UniqueConstraint(
+                fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
+            ),
+            id="deferred",
+            marks=only_postgresql,
+        ),
+    ],
+)
+def test_constraint_that_the_server_creates_cannot_share_a_migration_with_a_new_field(
     books: Books, constraint: UniqueConstraint
 ) -> None:
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
-    books.add(ADD_NOTE, migrations.AddConstraint("Book", constraint))
-    is_created = VENDOR == "postgresql" or (VENDOR, constraint) == (
-        "sqlite",
-        CONDITIONAL,
+    books.add(
+        migrations.AddField("Book", "note", char(null=True)),
+        migrations.AddConstraint("Book", constraint),
     )
-    if is_created:
-        assert_refused("has to run after")
-        return
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "has to run after" in error
+    assert applied() == ["0001"]
+
+
+@without_deferrable_constraints
+@pytest.mark.parametrize(
+    "constraint",
+    [
+        pytest.param(
+            UniqueConstraint(fields=["title"], condition=Q(n=1), name="one"),
+            id="conditional",
+            marks=only_mysql,
+        ),
+        pytest.param(
+            UniqueConstraint(
+                fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
+            ),
+            id="deferred",
+        ),
+    ],
+)
+def test_omitted_constraint_can_share_a_migration_with_a_new_field(
+    books: Books, constraint: UniqueConstraint
+) -> None:
+    """Django doesn't create this constraint here, so it can't reject any rows."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.add(
+        migrations.AddField("Book", "note", char(null=True)),
+        migrations.AddConstraint("Book", constraint),
+    )
+
     migrate_as_planned("--pre-deploy")
+
     assert applied() == ["0001", "0002"]
-    insert_book("a", 1)
-    execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)", "other")
+    books.insert(title="a", n=1)
+
     migrate()
     books.assert_same_as_django()
 
 
-class AddOwnConstraint(migrations.AddConstraint):
-    """It may have SQL of its own."""
+class CustomAddConstraint(migrations.AddConstraint):
+    """A subclass, which might generate different SQL."""
 
 
-class OwnConstraint(UniqueConstraint):
-    """It may have SQL of its own."""
+class CustomUniqueConstraint(UniqueConstraint):
+    """A subclass, which might generate different SQL."""
 
 
 ADD_DEFERRED_AND_CHECK = [
-    migrations.AddConstraint("Book", DEFERRED),
-    add_check(Q(n__gt=0)),
+    migrations.AddConstraint(
+        "Book",
+        UniqueConstraint(fields=["title"], deferrable=Deferrable.DEFERRED, name="one"),
+    ),
+    add_book_check(Q(n__gt=0)),
 ]
 
 
-@with_omitted_constraint
+@without_deferrable_constraints
 @pytest.mark.parametrize(
     "operation",
     [
-        AddOwnConstraint("Book", DEFERRED),
-        migrations.AddConstraint("Book", OwnConstraint(**DEFERRED.deconstruct()[2])),
+        CustomAddConstraint(
+            "Book",
+            UniqueConstraint(
+                fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
+            ),
+        ),
+        migrations.AddConstraint(
+            "Book",
+            CustomUniqueConstraint(
+                fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
+            ),
+        ),
         migrations.SeparateDatabaseAndState(
             ADD_DEFERRED_AND_CHECK, ADD_DEFERRED_AND_CHECK
         ),
     ],
     ids=["operation", "constraint", "nested"],
 )
-def test_split_is_demanded_if_the_server_may_get_other_sql(
+def test_omitted_constraint_is_refused_next_to_a_new_field_if_other_sql_may_run(
     books: Books, operation: Any
 ) -> None:
+    """Django omits deferrable constraints here, but these operations may do more."""
     books.deploy(n=IntegerField(null=True))
-    books.add(ADD_NOTE, operation)
-    assert_refused("has to run after")
+    books.add(migrations.AddField("Book", "note", char(null=True)), operation)
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "has to run after" in error
+    assert applied() == ["0001"]
 
 
-@with_omitted_constraint
+@without_deferrable_constraints
 def test_omitted_constraint_is_removed_along_with_a_field(books: Books) -> None:
-    books.deploy(options={"constraints": [DEFERRED]}, code=char(), n=IntegerField())
+    """Django never created the deferrable constraint, so its removal can wait."""
+    books.deploy(
+        options={
+            "constraints": [
+                UniqueConstraint(
+                    fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
+                )
+            ]
+        },
+        code=char(),
+        n=IntegerField(),
+    )
     books.insert(title="a", code="x", n=1)
     books.add(
         migrations.RemoveConstraint("Book", "one"),
         migrations.RemoveField("Book", "code"),
     )
+
     migrate_as_planned("--pre-deploy")
     assert applied() == ["0001"]
     migrate("--wait", "0")
+
     books.assert_same_as_django()
 
 
-@with_omitted_constraint
+@without_deferrable_constraints
 def test_omitted_constraint_does_not_hold_back_a_later_migration(books: Books) -> None:
+    """Django doesn't create deferrable constraints here, so nothing is postponed."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
-    books.add(migrations.AddConstraint("Book", DEFERRED))
+    books.add(
+        migrations.AddConstraint(
+            "Book",
+            UniqueConstraint(
+                fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
+            ),
+        )
+    )
     books.add(migrations.RunSQL("CREATE INDEX by_n ON shop_book (n)"))
+
     migrate("--pre-deploy")
+
     assert applied() == ["0001", "0002", "0003"]
 
 
-@with_omitted_constraint
-def test_omitted_constraint_that_the_rollout_removes_is_skipped(books: Books) -> None:
+@without_deferrable_constraints
+def test_omitted_constraint_that_the_same_deployment_removes_is_skipped(
+    books: Books,
+) -> None:
+    """0003 removes the constraint, and can still run ahead of 0002, which adds it."""
     books.deploy(code=char(), n=IntegerField())
     books.insert(title="a", code="x", n=1)
     books.add(
-        migrations.AddConstraint("Book", DEFERRED),
+        migrations.AddConstraint(
+            "Book",
+            UniqueConstraint(
+                fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
+            ),
+        ),
         migrations.RemoveField("Book", "code"),
     )
-    books.add(migrations.RemoveConstraint("Book", "one"), ADD_NOTE)
+    books.add(
+        migrations.RemoveConstraint("Book", "one"),
+        migrations.AddField("Book", "note", char(null=True)),
+    )
+
     migrate("--pre-deploy")
+
     assert applied() == ["0001", "0003"]
 
 
 # A deletion that is declared to run before the rollout
 
-ACCEPTED = "# syzygy: ignore[wrong-stage]\n"
-RECREATE_JOB = [
-    migrations.DeleteModel("Job"),
-    migrations.CreateModel("Job", [ID, ("size", char())]),
-]
 
+def deploy_with_job_and_shelf(books: Books, *, extra: Any) -> None:
+    """Apply 0001 and 0002, which create Book, Shelf and Job and add ``Book.extra``.
 
-def deploy_jobs(books: Books, field: Any, *between: Any) -> None:
-    """Deploy books with a field, and write the migration that removes the field."""
+    Job has foreign keys to both of the other models.
+    """
     books.deploy()
     books.insert(title="a")
     relations = [("book", refer("shop.Book")), ("shelf", refer("shop.Shelf"))]
     books.add(
-        migrations.CreateModel("Shelf", [ID]),
-        migrations.CreateModel("Job", [ID, *relations]),
-        migrations.AddField("Book", "extra", field),
+        migrations.CreateModel("Shelf", [ID_FIELD]),
+        migrations.CreateModel("Job", [ID_FIELD, *relations]),
+        migrations.AddField("Book", "extra", extra),
     )
     migrate()
-    books.add(migrations.RemoveField("Book", "extra"), *between)
-
-
-def add_accepted(books: Books, *operations: Any) -> None:
-    books.add_pre_deploy(*operations)
-    path = books.project.path("shop", f"{books.count:04}_step")
-    path.write_text(ACCEPTED + path.read_text())
 
 
 @pytest.mark.parametrize(
@@ -661,14 +893,25 @@ def add_accepted(books: Books, *operations: Any) -> None:
 def test_declared_deletion_overtakes_the_removal_of_an_unrelated_field(
     books: Books, field: Any
 ) -> None:
-    deploy_jobs(books, field)
-    add_accepted(books, *RECREATE_JOB)
+    """0004 recreates Job before the rollout, while 0003's removal is postponed."""
+    deploy_with_job_and_shelf(books, extra=field)
+    books.add(migrations.RemoveField("Book", "extra"))
+    books.add(
+        migrations.DeleteModel("Job"),
+        migrations.CreateModel("Job", [ID_FIELD, ("size", char())]),
+        stage=Stage.PRE_DEPLOY,
+        ignore="wrong-stage",
+    )
+
     migrate_as_planned("--pre-deploy")
     assert applied() == ["0001", "0002", "0004"]
+
     # Later commands accept the order.
     migrate("--pre-deploy", "--check")
     migrate_as_planned("--wait", "0")
     books.assert_same_as_django()
+
+    # A rollback unapplies both in its second stage.
     migrate("--pre-deploy", "--rollback-to", old_release())
     assert applied() == ["0001", "0002", "0004"]
     migrate("--rollback-to", old_release(), "--wait", "0")
@@ -687,30 +930,64 @@ def test_declared_deletion_overtakes_the_removal_of_an_unrelated_field(
 def test_declared_deletion_waits_for_a_field_that_refers_to_the_model(
     books: Books, field: Any
 ) -> None:
-    deploy_jobs(books, field, migrations.RemoveField("Book", "title"))
-    add_accepted(books, *RECREATE_JOB)
-    assert_refused("Deploy shop.0003_step in an earlier release")
+    deploy_with_job_and_shelf(books, extra=field)
+    books.add(
+        migrations.RemoveField("Book", "extra"), migrations.RemoveField("Book", "title")
+    )
+    books.add(
+        migrations.DeleteModel("Job"),
+        migrations.CreateModel("Job", [ID_FIELD, ("size", char())]),
+        stage=Stage.PRE_DEPLOY,
+        ignore="wrong-stage",
+    )
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "Deploy shop.0003_step in an earlier release" in error
+    assert applied() == ["0001", "0002"]
 
 
 def test_declared_deletion_waits_for_a_relation_to_its_earlier_name(
     books: Books,
 ) -> None:
-    deploy_jobs(books, refer("shop.Job", null=True, related_name="+"))
-    add_accepted(
-        books, migrations.RenameModel("Job", "Task"), migrations.DeleteModel("Task")
+    deploy_with_job_and_shelf(
+        books, extra=refer("shop.Job", null=True, related_name="+")
     )
-    assert_refused("Deploy shop.0003_step in an earlier release")
+    books.add(migrations.RemoveField("Book", "extra"))
+    books.add(
+        migrations.RenameModel("Job", "Task"),
+        migrations.DeleteModel("Task"),
+        stage=Stage.PRE_DEPLOY,
+        ignore="wrong-stage",
+    )
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "Deploy shop.0003_step in an earlier release" in error
+    assert applied() == ["0001", "0002"]
 
 
 def test_declared_deletion_waits_for_another_deletion(books: Books) -> None:
-    deploy_jobs(books, char(default=""), migrations.DeleteModel("Job"))
-    add_accepted(books, migrations.DeleteModel("Shelf"))
-    assert_refused("Deploy shop.0003_step in an earlier release")
+    deploy_with_job_and_shelf(books, extra=char(default=""))
+    books.add(migrations.RemoveField("Book", "extra"), migrations.DeleteModel("Job"))
+    books.add(
+        migrations.DeleteModel("Shelf"), stage=Stage.PRE_DEPLOY, ignore="wrong-stage"
+    )
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "Deploy shop.0003_step in an earlier release" in error
+    assert applied() == ["0001", "0002"]
 
 
-def test_undeclared_deletion_keeps_its_place(books: Books) -> None:
-    deploy_jobs(books, char(default=""))
+def test_undeclared_deletion_that_is_applied_out_of_order_is_an_inconsistent_history(
+    books: Books,
+) -> None:
+    """Syzygy would never have run 0004 ahead of 0003, so Django's error is raised."""
+    deploy_with_job_and_shelf(books, extra=char(default=""))
+    books.add(migrations.RemoveField("Book", "extra"))
     books.add(migrations.DeleteModel("Job"))
     MigrationRecorder(connection).record_applied("shop", "0004_step")
+
     with pytest.raises(CommandError, match="is applied before its dependency"):
         migrate()

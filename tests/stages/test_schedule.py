@@ -1,4 +1,8 @@
-"""What the schedule of a rollout postpones, and what it refuses."""
+"""Which pending migrations a deployment's schedule postpones, and which it refuses.
+
+These tests don't use a database. Their migrations are built in memory, starting at
+0002, and follow a deployed migration 0001 that creates Shelf, Book and a proxy, Novel.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +37,9 @@ from syzygy.stages.ordering.skipping import restore_skipped
 from syzygy.stages.schedule import Schedule, make_schedule
 from tests.support.fields import char, refer
 
-ID = "id", BigAutoField(primary_key=True)
+ID_FIELD = "id", BigAutoField(primary_key=True)
 BOOK_FIELDS = [
-    ID,
+    ID_FIELD,
     ("title", char()),
     ("n", IntegerField(null=True, db_column="n")),
     ("rank", IntegerField(db_default=0)),
@@ -46,34 +50,25 @@ BOOK_CONSTRAINTS = [
     UniqueConstraint(Lower("title"), name="any_case"),
 ]
 DEPLOYED: list[Any] = [
-    migrations.CreateModel("Shelf", [ID]),
+    migrations.CreateModel("Shelf", [ID_FIELD]),
     migrations.CreateModel("Book", BOOK_FIELDS, {"constraints": BOOK_CONSTRAINTS}),
     migrations.CreateModel("Novel", [], {"proxy": True}, ("shop.book",)),
 ]
 
-UPDATE = migrations.RunSQL("UPDATE shop_book SET n = n", "")
-CREATE_VIEW = migrations.RunSQL("CREATE VIEW one AS SELECT 1")
-ADD_SIZE = migrations.AddField("Book", "size", IntegerField(null=True))
-REMOVE_N = migrations.RemoveField("Book", "n")
-REQUIRE_N = migrations.AlterField("Book", "n", IntegerField(default=0, db_column="n"))
-ALLOW_NULL = migrations.AlterField("Book", "n", IntegerField(null=True, db_column="n"))
-LONGER_TITLE = migrations.AlterField("Book", "title", char(30))
-ONE_N = UniqueConstraint(fields=["n"], name="one_n")
-ADD_ONE_N = migrations.AddConstraint("Book", ONE_N)
-REMOVE_ONE_N = migrations.RemoveConstraint("Book", "one_n")
-TOGETHER = migrations.AlterUniqueTogether("Book", {("n", "rank")})
 
-# The operations of a migration. A stage among them is the one that it declares.
-Step = list[Operation | Stage]
+# A migration's operations. If the list includes a stage, the migration declares it.
+PendingMigration = list[Operation | Stage]
 
 
-def make_graph(*steps: Step) -> MigrationGraph:
-    """Return the deployed migration "0001", followed by one for each step."""
+def graph_with_pending(*pending: PendingMigration) -> MigrationGraph:
+    """Return a graph with the deployed migration 0001 and one more for each list."""
     graph = MigrationGraph()
-    for number, step in enumerate([DEPLOYED, *steps], start=1):
+    for number, items in enumerate([DEPLOYED, *pending], start=1):
         migration: Any = migrations.Migration(f"{number:04}", "shop")
-        migration.operations = [item for item in step if isinstance(item, Operation)]
-        migration.stage = next((item for item in step if isinstance(item, Stage)), None)
+        migration.operations = [item for item in items if isinstance(item, Operation)]
+        migration.stage = next(
+            (item for item in items if isinstance(item, Stage)), None
+        )
         key = "shop", migration.name
         graph.add_node(key, migration)
         if number > 1:
@@ -81,24 +76,26 @@ def make_graph(*steps: Step) -> MigrationGraph:
     return graph
 
 
-def schedule_steps(*steps: Step, is_backward: bool = False) -> Schedule:
-    graph = make_graph(*steps)
-    deployed, *pending = [get_migration(graph, key) for key in graph.nodes]
-    judged = judge_migrations(pending, deployed.mutate_state(ProjectState()))
+def schedule_pending(*pending: PendingMigration, is_backward: bool = False) -> Schedule:
+    """Return the schedule for pending migrations, each a list of operations."""
+    graph = graph_with_pending(*pending)
+    deployed, *others = [get_migration(graph, key) for key in graph.nodes]
+    judged = judge_migrations(others, deployed.mutate_state(ProjectState()))
     return make_schedule(graph, judged, is_backward=is_backward)
 
 
-def find_problems(*steps: Step) -> str:
+def find_schedule_errors(*pending: PendingMigration) -> str:
+    """Return the reasons why the pending migrations can't be deployed together."""
     return "\n".join(
-        problem.error.reason for problem in schedule_steps(*steps).problems
+        problem.error.reason for problem in schedule_pending(*pending).problems
     )
 
 
-def find_needed_stage(operation: Operation, *steps: Step) -> Stage | None:
-    """Return the stage that one of the operations in the steps needs."""
+def get_required_stage(schedule: Schedule, operation: Operation) -> Stage | None:
+    """Return the stage that an operation has to run in, or ``None`` if either works."""
     [verdict] = [
         other.verdict
-        for judged in schedule_steps(*steps).judged
+        for judged in schedule.judged
         for other in judged.operations
         if other.operation is operation
     ]
@@ -108,8 +105,8 @@ def find_needed_stage(operation: Operation, *steps: Step) -> Stage | None:
 # Unique constraints that the old release may violate
 
 
-class OwnUnique(UniqueConstraint):
-    """It may have SQL of its own."""
+class CustomUniqueConstraint(UniqueConstraint):
+    """A subclass, which might generate different SQL."""
 
 
 @pytest.mark.parametrize(
@@ -120,36 +117,55 @@ class OwnUnique(UniqueConstraint):
             UniqueConstraint(fields=["title", "n"], name="new"),
             id="other-column",
         ),
-        pytest.param([], OwnUnique(fields=["title", "n"], name="new"), id="subclass"),
-        pytest.param([], ONE_N, id="old-constraint-has-an-expression"),
+        pytest.param(
+            [], CustomUniqueConstraint(fields=["title", "n"], name="new"), id="subclass"
+        ),
+        pytest.param(
+            [],
+            UniqueConstraint(fields=["n"], name="one_n"),
+            id="old-constraint-has-an-expression",
+        ),
     ],
 )
 def test_unique_constraint_that_is_not_implied_needs_the_post_deploy_stage(
-    earlier: Step, constraint: UniqueConstraint
+    earlier: PendingMigration, constraint: UniqueConstraint
 ) -> None:
+    """The old release has unique constraints on "title" and on Lower("title").
+
+    Neither one guarantees that it obeys the new constraint.
+    """
     addition = migrations.AddConstraint("Book", constraint)
-    assert find_needed_stage(addition, earlier, [addition]) is Stage.POST_DEPLOY
+    schedule = schedule_pending(earlier, [addition])
+
+    assert get_required_stage(schedule, addition) is Stage.POST_DEPLOY
 
 
-def test_constraint_of_the_same_rollout_is_not_obeyed_by_the_old_release() -> None:
+def test_constraint_is_not_implied_by_one_from_the_same_deployment() -> None:
+    """The old release never had "one_n", so it may violate the replacement too."""
     second = migrations.AddConstraint(
         "Book", UniqueConstraint(fields=["n"], name="again")
     )
-    assert (
-        find_needed_stage(second, [ADD_ONE_N], [REMOVE_ONE_N, second])
-        is Stage.POST_DEPLOY
+    schedule = schedule_pending(
+        [
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["n"], name="one_n")
+            )
+        ],
+        [migrations.RemoveConstraint("Book", "one_n"), second],
     )
+
+    assert get_required_stage(schedule, second) is Stage.POST_DEPLOY
 
 
 # Checks that the old release may violate
 
 
-class OwnCheck(CheckConstraint):
-    """It may have SQL of its own."""
+class CustomCheckConstraint(CheckConstraint):
+    """A subclass, which might generate different SQL."""
 
 
-class AddFilledField(migrations.AddField):
-    """It may give the column values."""
+class CustomAddField(migrations.AddField):
+    """A subclass, which might fill in the column."""
 
 
 class AddTrigger(Operation):
@@ -159,32 +175,34 @@ class AddTrigger(Operation):
         state.models[app_label, self.model_name].options["triggers"] = ["fill_size"]
 
 
-class Domain(IntegerField):
+class CustomTypeField(IntegerField):
     def db_type(self, connection: Any) -> str:
         return "type_with_a_default"
 
 
-class Counter(IntegerField):
-    """Its lookup "gt" may reject NULL."""
+class CustomLookupField(IntegerField):
+    """A field with its own "gt" lookup, which might reject NULL."""
 
 
-@Counter.register_lookup
+@CustomLookupField.register_lookup
 class Above(Lookup):
     lookup_name = "gt"
 
 
-NO_SIZE = Q(size__isnull=True)
-
-
-def add_check_of_kind(
+def add_book_check(
     condition: Q, kind: type[CheckConstraint] = CheckConstraint
 ) -> migrations.AddConstraint:
     return migrations.AddConstraint("Book", kind(condition=condition, name="valid"))
 
 
 def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
-    check = add_check_of_kind(NO_SIZE)
-    assert find_needed_stage(check, [ADD_SIZE], [check]) is None
+    """The old release leaves the new column NULL, which satisfies the check."""
+    check = add_book_check(Q(size__isnull=True))
+    schedule = schedule_pending(
+        [migrations.AddField("Book", "size", IntegerField(null=True))], [check]
+    )
+
+    assert get_required_stage(schedule, check) is None
 
 
 @pytest.mark.parametrize(
@@ -194,7 +212,8 @@ def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
             migrations.AddField("Book", "size", IntegerField()), id="not-null"
         ),
         pytest.param(
-            migrations.AddField("Book", "size", Domain(null=True)), id="custom-type"
+            migrations.AddField("Book", "size", CustomTypeField(null=True)),
+            id="custom-type",
         ),
         pytest.param(
             migrations.AddField(
@@ -215,32 +234,39 @@ def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
             ),
             id="generated",
         ),
-        pytest.param(AddFilledField("Book", "size", ADD_SIZE.field), id="subclass"),
         pytest.param(
-            migrations.SeparateDatabaseAndState([], [ADD_SIZE]), id="existing-column"
+            CustomAddField("Book", "size", IntegerField(null=True)), id="subclass"
+        ),
+        pytest.param(
+            migrations.SeparateDatabaseAndState(
+                [], [migrations.AddField("Book", "size", IntegerField(null=True))]
+            ),
+            id="existing-column",
         ),
     ],
 )
 def test_check_of_a_field_that_may_have_values_needs_the_post_deploy_stage(
     addition: Operation,
 ) -> None:
-    check = add_check_of_kind(NO_SIZE)
-    assert find_needed_stage(check, [addition], [check]) is Stage.POST_DEPLOY
+    check = add_book_check(Q(size__isnull=True))
+    schedule = schedule_pending([addition], [check])
+
+    assert get_required_stage(schedule, check) is Stage.POST_DEPLOY
 
 
 def test_new_field_of_another_model_does_not_count_for_a_check() -> None:
+    """The check is on Book.n, which the old release writes, and not on Shelf.n."""
     addition = migrations.AddField("Shelf", "n", IntegerField(null=True))
-    check = add_check_of_kind(Q(n__gt=0))
-    assert find_needed_stage(check, [addition], [check]) is Stage.POST_DEPLOY
+    check = add_book_check(Q(n__gt=0))
+    schedule = schedule_pending([addition], [check])
 
-
-SET_DEFAULT = migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0")
+    assert get_required_stage(schedule, check) is Stage.POST_DEPLOY
 
 
 @pytest.mark.parametrize(
     "later",
     [
-        [SET_DEFAULT],
+        [migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0")],
         [
             migrations.RenameField("Book", "size", "pages"),
             migrations.AlterField(
@@ -258,7 +284,7 @@ SET_DEFAULT = migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEF
                 "Book", "size", IntegerField(null=True, db_column="size")
             ),
             migrations.RenameField("Book", "size", "pages"),
-            SET_DEFAULT,
+            migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0"),
         ],
         [
             migrations.RenameField("Book", "size", "pages"),
@@ -271,65 +297,114 @@ SET_DEFAULT = migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEF
 def test_check_needs_the_post_deploy_stage_if_its_field_may_get_values_later(
     later: list[Operation | Stage],
 ) -> None:
-    check = add_check_of_kind(NO_SIZE)
-    assert find_needed_stage(check, [ADD_SIZE], [check], later) is Stage.POST_DEPLOY
+    check = add_book_check(Q(size__isnull=True))
+    schedule = schedule_pending(
+        [migrations.AddField("Book", "size", IntegerField(null=True))], [check], later
+    )
+
+    assert get_required_stage(schedule, check) is Stage.POST_DEPLOY
 
 
 @pytest.mark.parametrize(
     ("field", "check"),
     [
-        (IntegerField(null=True), add_check_of_kind(NO_SIZE, OwnCheck)),
-        (IntegerField(null=True), add_check_of_kind(Q())),
-        (IntegerField(null=True), add_check_of_kind(NO_SIZE ^ Q(size__isnull=True))),
-        (Counter(null=True), add_check_of_kind(Q(size__gt=0))),
-        (JSONField(null=True), add_check_of_kind(Q(size__has_key="width"))),
+        (
+            IntegerField(null=True),
+            add_book_check(Q(size__isnull=True), CustomCheckConstraint),
+        ),
+        (IntegerField(null=True), add_book_check(Q())),
+        (
+            IntegerField(null=True),
+            add_book_check(Q(size__isnull=True) ^ Q(size__isnull=True)),
+        ),
+        (CustomLookupField(null=True), add_book_check(Q(size__gt=0))),
+        (JSONField(null=True), add_book_check(Q(size__has_key="width"))),
     ],
     ids=["subclass", "empty", "xor", "own-lookup", "no-comparison"],
 )
 def test_check_that_is_not_understood_needs_the_post_deploy_stage(
     field: Field, check: Operation
 ) -> None:
+    """Syzygy can't tell whether the old release's NULLs satisfy these checks."""
     addition = migrations.AddField("Book", "size", field)
-    assert find_needed_stage(check, [addition], [check]) is Stage.POST_DEPLOY
+    schedule = schedule_pending([addition], [check])
+
+    assert get_required_stage(schedule, check) is Stage.POST_DEPLOY
 
 
 # Data migrations
 
-before_restriction = pytest.mark.parametrize(
+
+@pytest.mark.parametrize(
     "restriction",
-    [ADD_ONE_N, migrations.RunSQL("CREATE UNIQUE INDEX i ON shop_book (n)")],
+    [
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one_n")),
+        migrations.RunSQL("CREATE UNIQUE INDEX i ON shop_book (n)"),
+    ],
     ids=["constraint", "sql"],
 )
-
-
-@before_restriction
 def test_data_migration_is_postponed_with_a_restriction(restriction: Operation) -> None:
-    assert find_needed_stage(UPDATE, [UPDATE, restriction]) is Stage.POST_DEPLOY
+    """The data migration probably prepares the rows for the unique constraint."""
+    update = migrations.RunSQL("UPDATE shop_book SET n = n", "")
+    schedule = schedule_pending([update, restriction])
+
+    assert get_required_stage(schedule, update) is Stage.POST_DEPLOY
 
 
-@before_restriction
-def test_data_migration_that_may_backfill_a_new_field_is_not_postponed(
+@pytest.mark.parametrize(
+    "restriction",
+    [
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one_n")),
+        migrations.RunSQL("CREATE UNIQUE INDEX i ON shop_book (n)"),
+    ],
+    ids=["constraint", "sql"],
+)
+def test_data_migration_between_a_new_field_and_a_restriction_needs_a_declared_stage(
     restriction: Operation,
 ) -> None:
-    assert "doesn't declare a stage" in find_problems([ADD_SIZE], [UPDATE, restriction])
+    """It might fill in the new field or prepare the rows for the unique constraint."""
+    assert "doesn't declare a stage" in find_schedule_errors(
+        [migrations.AddField("Book", "size", IntegerField(null=True))],
+        [migrations.RunSQL("UPDATE shop_book SET n = n", ""), restriction],
+    )
 
 
 @pytest.mark.parametrize("stage", [Stage.PRE_DEPLOY, Stage.POST_DEPLOY])
-def test_new_field_becomes_required_in_the_stage_of_its_fill(stage: Stage) -> None:
+def test_new_field_becomes_required_in_the_stage_that_its_migration_declares(
+    stage: Stage,
+) -> None:
     required = migrations.AlterField("Book", "size", IntegerField(default=0))
-    assert find_needed_stage(required, [ADD_SIZE, stage, UPDATE, required]) is stage
+    schedule = schedule_pending(
+        [
+            migrations.AddField("Book", "size", IntegerField(null=True)),
+            stage,
+            migrations.RunSQL("UPDATE shop_book SET n = n", ""),
+            required,
+        ]
+    )
+
+    assert get_required_stage(schedule, required) is stage
 
 
 def test_field_that_neither_release_has_is_removed_before_the_rollout() -> None:
-    assert not schedule_steps(
-        [ADD_SIZE], [migrations.RemoveField("Book", "size")]
-    ).postponed
+    schedule = schedule_pending(
+        [migrations.AddField("Book", "size", IntegerField(null=True))],
+        [migrations.RemoveField("Book", "size")],
+    )
+
+    assert not schedule.postponed
 
 
-@pytest.mark.parametrize("earlier", [[], [REMOVE_N]], ids=["declared", "removed"])
-def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
+@pytest.mark.parametrize(
+    "earlier", [[], [migrations.RemoveField("Book", "n")]], ids=["declared", "removed"]
+)
+def test_sql_that_drops_a_deployed_field_affects_the_old_release(
+    earlier: PendingMigration,
+) -> None:
     drop = migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN IF EXISTS n")
-    verdict = schedule_steps(earlier, [drop]).verdicts["shop", "0003"]
+
+    verdict = schedule_pending(earlier, [drop]).verdicts["shop", "0003"]
+
     assert verdict.reason.startswith("The old release uses")
 
 
@@ -337,7 +412,7 @@ def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
 
 
 @pytest.mark.parametrize(
-    "steps",
+    "pending",
     [
         pytest.param(
             [
@@ -355,13 +430,17 @@ def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
         ),
         pytest.param(
             [
-                [REQUIRE_N],
+                [
+                    migrations.AlterField(
+                        "Book", "n", IntegerField(default=0, db_column="n")
+                    )
+                ],
                 [migrations.RenameField("Book", "n", "k")],
                 [migrations.RemoveField("Book", "k")],
             ],
             id="renamed-field",
         ),
-        # Only a mere constraint is skipped, and only if a later command can tell.
+        # Only a plain constraint is skipped, and only if a later command can tell.
         pytest.param(
             [
                 [
@@ -369,7 +448,11 @@ def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
                         "Book", "n", IntegerField(unique=True, db_column="n")
                     )
                 ],
-                [ALLOW_NULL],
+                [
+                    migrations.AlterField(
+                        "Book", "n", IntegerField(null=True, db_column="n")
+                    )
+                ],
             ],
             id="more-than-a-constraint",
         ),
@@ -380,13 +463,13 @@ def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
                         "Book", {("n", "rank"), ("n", "shelf")}
                     )
                 ],
-                [TOGETHER],
+                [migrations.AlterUniqueTogether("Book", {("n", "rank")})],
             ],
             id="lifted-in-part",
         ),
         pytest.param(
             [
-                [TOGETHER],
+                [migrations.AlterUniqueTogether("Book", {("n", "rank")})],
                 [
                     migrations.RemoveConstraint("Book", "one_title"),
                     migrations.AlterUniqueTogether("Book", {("title",)}),
@@ -396,100 +479,183 @@ def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
         ),
         pytest.param(
             [
-                [ADD_ONE_N],
-                [migrations.AlterConstraint("Book", "one_n", ONE_N)],
-                [REMOVE_ONE_N],
+                [
+                    migrations.AddConstraint(
+                        "Book", UniqueConstraint(fields=["n"], name="one_n")
+                    )
+                ],
+                [
+                    migrations.AlterConstraint(
+                        "Book", "one_n", UniqueConstraint(fields=["n"], name="one_n")
+                    )
+                ],
+                [migrations.RemoveConstraint("Book", "one_n")],
             ],
             id="needed-in-between",
         ),
     ],
 )
-def test_restriction_that_the_rollout_lifts_again_is_refused(steps: list[Step]) -> None:
-    assert "lifts a restriction that shop.0002" in find_problems(*steps)
+def test_restriction_that_the_same_deployment_lifts_again_is_refused(
+    pending: list[PendingMigration],
+) -> None:
+    """The first pending migration (0002) adds a restriction, and a later one lifts it.
+
+    Only a plain constraint could be skipped instead.
+    """
+    assert "lifts a restriction that shop.0002" in find_schedule_errors(*pending)
 
 
 # Constraints that are skipped, because an applied migration has removed them
 
-UNIQUE_N = migrations.AlterField("Book", "n", IntegerField(unique=True))
 
-
-def is_skipped(graph: MigrationGraph, *applied: tuple[str, str]) -> bool:
-    """Return whether a later command skips the operation of the migration "0002"."""
+def is_0002_skipped(graph: MigrationGraph, applied: list[tuple[str, str]]) -> bool:
+    """Return whether 0002's operation is skipped, given what's applied besides 0001."""
     operations = get_migration(graph, ("shop", "0002")).operations
     graph = restore_skipped(graph, {("shop", "0001"), *applied})
     return get_migration(graph, ("shop", "0002")).operations != operations
 
 
 def test_constraint_is_skipped_only_once_its_removal_is_applied() -> None:
-    graph = make_graph([ADD_ONE_N], [REMOVE_ONE_N])
-    assert not is_skipped(graph)
-    assert is_skipped(graph, ("shop", "0003"))
+    """0002 adds a constraint, and 0003, which can run ahead of it, removes it."""
+    graph = graph_with_pending(
+        [
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["n"], name="one_n")
+            )
+        ],
+        [migrations.RemoveConstraint("Book", "one_n")],
+    )
+
+    assert not is_0002_skipped(graph, applied=[])
+    assert is_0002_skipped(graph, applied=[("shop", "0003")])
 
 
 def test_foreign_key_is_skipped_only_if_its_constraint_is_removed() -> None:
-    addition = migrations.AlterField("Book", "shelf", refer("shop.Shelf"))
-    for stays in (False, True):
-        later = migrations.AlterField(
-            "Book", "shelf", refer("shop.Shelf", db_constraint=stays)
-        )
-        assert is_skipped(make_graph([addition], [later]), ("shop", "0003")) != stays
+    """0002 adds the constraint to a foreign key, and 0003 has run ahead of it."""
+    constrain = migrations.AlterField("Book", "shelf", refer("shop.Shelf"))
+    remove = migrations.AlterField(
+        "Book", "shelf", refer("shop.Shelf", db_constraint=False)
+    )
+    keep = migrations.AlterField(
+        "Book", "shelf", refer("shop.Shelf", db_constraint=True)
+    )
+    applied = [("shop", "0003")]
+
+    assert is_0002_skipped(graph_with_pending([constrain], [remove]), applied)
+    assert not is_0002_skipped(graph_with_pending([constrain], [keep]), applied)
 
 
 @pytest.mark.parametrize(
     ("addition", "later"),
     [
-        (ADD_ONE_N, migrations.RemoveConstraint("Shelf", "one_n")),
-        (ADD_ONE_N, migrations.RemoveConstraint("Book", "one_title")),
-        (TOGETHER, migrations.AlterUniqueTogether("Shelf", set())),
-        (
-            TOGETHER,
-            migrations.AlterUniqueTogether("Book", {("n", "rank"), ("n", "title")}),
+        pytest.param(
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["n"], name="one_n")
+            ),
+            migrations.RemoveConstraint("Shelf", "one_n"),
+            id="other-model",
         ),
-        (UNIQUE_N, LONGER_TITLE),
-        (
-            UNIQUE_N,
+        pytest.param(
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["n"], name="one_n")
+            ),
+            migrations.RemoveConstraint("Book", "one_title"),
+            id="other-constraint",
+        ),
+        pytest.param(
+            migrations.AlterUniqueTogether("Book", {("n", "rank")}),
+            migrations.AlterUniqueTogether("Shelf", set()),
+            id="together-on-another-model",
+        ),
+        pytest.param(
+            migrations.AlterUniqueTogether("Book", {("n", "rank")}),
+            migrations.AlterUniqueTogether("Book", {("n", "rank"), ("n", "title")}),
+            id="together-kept",
+        ),
+        pytest.param(
+            migrations.AlterField("Book", "n", IntegerField(unique=True)),
+            migrations.AlterField("Book", "title", char(30)),
+            id="other-field",
+        ),
+        pytest.param(
+            migrations.AlterField("Book", "n", IntegerField(unique=True)),
             migrations.AlterField("Book", "n", IntegerField(unique=True, null=True)),
+            id="still-unique",
         ),
     ],
 )
 def test_constraint_that_stays_is_not_skipped(
     addition: Operation, later: Operation
 ) -> None:
-    assert not is_skipped(make_graph([addition], [later]), ("shop", "0003"))
+    """0002 adds a constraint, and 0003 has run ahead of it but doesn't remove it."""
+    graph = graph_with_pending([addition], [later])
+
+    assert not is_0002_skipped(graph, applied=[("shop", "0003")])
 
 
 def test_constraint_is_not_skipped_for_its_namesake_in_another_app() -> None:
-    graph = make_graph([ADD_ONE_N])
+    """The applied removal is in "press", so it's about a different Book model."""
+    graph = graph_with_pending(
+        [migrations.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one_n"))]
+    )
     key = "press", "0001"
     removal = migrations.Migration("0001", "press")
-    removal.operations = [REMOVE_ONE_N]
+    removal.operations = [migrations.RemoveConstraint("Book", "one_n")]
     graph.add_node(key, removal)
     graph.add_dependency(removal, key, ("shop", "0002"))
-    assert not is_skipped(graph, key)
+
+    assert not is_0002_skipped(graph, applied=[key])
 
 
 # Dependencies on a postponed migration
 
 
 def test_longer_column_is_postponed_with_its_dependency() -> None:
-    schedule = schedule_steps([Stage.POST_DEPLOY, UPDATE], [LONGER_TITLE])
+    """Widening "title" from 20 characters can wait for a post-deploy migration."""
+    schedule = schedule_pending(
+        [Stage.POST_DEPLOY, migrations.RunSQL("UPDATE shop_book SET n = n", "")],
+        [migrations.AlterField("Book", "title", char(30))],
+    )
+
     assert not schedule.problems
     assert not schedule.running
 
 
 @pytest.mark.parametrize(
-    "steps",
+    "pending",
     [
         pytest.param(
-            [[Stage.POST_DEPLOY, UPDATE], [Stage.PRE_DEPLOY, LONGER_TITLE]],
+            [
+                [
+                    Stage.POST_DEPLOY,
+                    migrations.RunSQL("UPDATE shop_book SET n = n", ""),
+                ],
+                [Stage.PRE_DEPLOY, migrations.AlterField("Book", "title", char(30))],
+            ],
             id="declared",
         ),
         pytest.param(
-            [[Stage.POST_DEPLOY, REQUIRE_N], [ALLOW_NULL]], id="lifts-a-restriction"
+            [
+                [
+                    Stage.POST_DEPLOY,
+                    migrations.AlterField(
+                        "Book", "n", IntegerField(default=0, db_column="n")
+                    ),
+                ],
+                [
+                    migrations.AlterField(
+                        "Book", "n", IntegerField(null=True, db_column="n")
+                    )
+                ],
+            ],
+            id="lifts-a-restriction",
         ),
         pytest.param(
             [
-                [Stage.POST_DEPLOY, UPDATE],
+                [
+                    Stage.POST_DEPLOY,
+                    migrations.RunSQL("UPDATE shop_book SET n = n", ""),
+                ],
                 [
                     migrations.AlterField(
                         "Book", "id", BigAutoField(primary_key=True, db_default=1)
@@ -500,7 +666,10 @@ def test_longer_column_is_postponed_with_its_dependency() -> None:
         ),
         pytest.param(
             [
-                [Stage.POST_DEPLOY, UPDATE],
+                [
+                    Stage.POST_DEPLOY,
+                    migrations.RunSQL("UPDATE shop_book SET n = n", ""),
+                ],
                 [
                     migrations.AlterField(
                         "Book",
@@ -513,64 +682,84 @@ def test_longer_column_is_postponed_with_its_dependency() -> None:
         ),
         pytest.param(
             [
-                [REQUIRE_N],
                 [
-                    REQUIRE_N,
+                    migrations.AlterField(
+                        "Book", "n", IntegerField(default=0, db_column="n")
+                    )
+                ],
+                [
+                    migrations.AlterField(
+                        "Book", "n", IntegerField(default=0, db_column="n")
+                    ),
                     migrations.AlterField("Book", "title", char(help_text="Short")),
                 ],
-                [Stage.PRE_DEPLOY, LONGER_TITLE],
+                [Stage.PRE_DEPLOY, migrations.AlterField("Book", "title", char(30))],
             ],
             id="indirect",
         ),
     ],
 )
 def test_migration_that_the_new_release_needs_is_refused_rather_than_postponed(
-    steps: list[Step],
+    pending: list[PendingMigration],
 ) -> None:
-    assert "It depends on shop.0002" in find_problems(*steps)
+    """The last migration has to run before the rollout, but 0002 has to run after."""
+    assert "It depends on shop.0002" in find_schedule_errors(*pending)
 
 
 @pytest.mark.parametrize(
     ("is_third_party", "fallback"),
     [(False, Stage.PRE_DEPLOY), (True, Stage.POST_DEPLOY)],
 )
-def test_drop_runs_early_only_by_the_pre_deploy_fallback_of_a_third_party_app(
+def test_other_fallbacks_do_not_make_a_drop_run_before_the_rollout(
     settings: Any,
     monkeypatch: pytest.MonkeyPatch,
     is_third_party: bool,
     fallback: Stage,
 ) -> None:
+    """Only a third-party app's pre-deploy fallback would, so the SQL is blocked."""
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: is_third_party)
     settings.MIGRATION_STAGES_FALLBACK = {"shop": fallback}
-    assert "It depends on shop.0002" in find_problems([REMOVE_N], [CREATE_VIEW])
+
+    assert "It depends on shop.0002" in find_schedule_errors(
+        [migrations.RemoveField("Book", "n")],
+        [migrations.RunSQL("CREATE VIEW one AS SELECT 1")],
+    )
 
 
-def test_deletion_in_a_first_part_does_not_count_as_declared(
+def test_deletion_in_a_split_migration_does_not_count_as_declared_pre_deploy(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Syzygy splits the mixed third-party migration between the stages.
+
+    Its deletion can't run ahead of 0002, as it could if the file declared that stage.
+    """
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
-    mixed: Step = [
+    mixed: PendingMigration = [
         migrations.DeleteModel("Novel"),
-        ADD_SIZE,
+        migrations.AddField("Book", "size", IntegerField(null=True)),
         migrations.RemoveField("Book", "rank"),
     ]
-    assert "It depends on shop.0002" in find_problems([REMOVE_N], mixed)
+
+    assert "It depends on shop.0002" in find_schedule_errors(
+        [migrations.RemoveField("Book", "n")], mixed
+    )
 
 
 # Names that the old release still uses
-
-DELETE_SHELF = migrations.DeleteModel("Shelf")
-REUSE_TABLE = migrations.CreateModel("Rack", [ID], {"db_table": "shop_shelf"})
 
 
 @pytest.mark.parametrize(
     ("earlier", "later", "reason"),
     [
-        (DELETE_SHELF, REUSE_TABLE, "already exists"),
         (
-            migrations.SeparateDatabaseAndState([], [DELETE_SHELF]),
-            REUSE_TABLE,
+            migrations.DeleteModel("Shelf"),
+            migrations.CreateModel("Rack", [ID_FIELD], {"db_table": "shop_shelf"}),
+            "already exists",
+        ),
+        (
+            migrations.SeparateDatabaseAndState([], [migrations.DeleteModel("Shelf")]),
+            migrations.CreateModel("Rack", [ID_FIELD], {"db_table": "shop_shelf"}),
             "already exists",
         ),
         (
@@ -581,10 +770,10 @@ REUSE_TABLE = migrations.CreateModel("Rack", [ID], {"db_table": "shop_shelf"})
     ],
     ids=["deleted", "deleted-from-the-state", "renamed"],
 )
-def test_name_of_the_old_release_is_not_used_again(
+def test_table_or_column_name_of_the_old_release_cannot_be_reused(
     earlier: Operation, later: Operation, reason: str
 ) -> None:
-    assert reason in find_problems([earlier], [later])
+    assert reason in find_schedule_errors([earlier], [later])
 
 
 # Deleted models
@@ -593,8 +782,8 @@ def test_name_of_the_old_release_is_not_used_again(
 @pytest.mark.parametrize(
     ("removal", "stage", "overtakes"),
     [
-        (REMOVE_N, Stage.PRE_DEPLOY, True),
-        (REMOVE_N, Stage.POST_DEPLOY, False),
+        (migrations.RemoveField("Book", "n"), Stage.PRE_DEPLOY, True),
+        (migrations.RemoveField("Book", "n"), Stage.POST_DEPLOY, False),
         (migrations.RemoveField("Book", "shelf"), Stage.PRE_DEPLOY, False),
         (migrations.RemoveField("Shelf", "id"), Stage.PRE_DEPLOY, False),
         (migrations.RemoveField("Book", "unknown"), Stage.PRE_DEPLOY, False),
@@ -603,84 +792,137 @@ def test_name_of_the_old_release_is_not_used_again(
 def test_early_deletion_overtakes_only_the_removal_of_an_unrelated_field(
     removal: Operation, stage: Stage, overtakes: bool
 ) -> None:
-    graph = make_graph([removal], [stage, DELETE_SHELF])
-    assert bool(find_blockers(graph, ("shop", "0003"), {("shop", "0002")})) != overtakes
+    """0002 removes a field, and 0003 deletes Shelf, which Book.shelf refers to."""
+    graph = graph_with_pending([removal], [stage, migrations.DeleteModel("Shelf")])
+
+    blockers = find_blockers(graph, ("shop", "0003"), {("shop", "0002")})
+
+    assert (not blockers) == overtakes
 
 
 @pytest.mark.parametrize(("model", "overtakes"), [("Book", False), ("Shelf", True)])
 def test_parent_is_not_renamed_before_its_child_is_deleted(
     model: str, overtakes: bool
 ) -> None:
-    graph = make_graph(
+    """Novel is a proxy of Book, and its deletion in 0002 is postponed."""
+    graph = graph_with_pending(
         [migrations.DeleteModel("Novel")], [migrations.RenameModel(model, "Other")]
     )
-    assert bool(find_blockers(graph, ("shop", "0003"), {("shop", "0002")})) != overtakes
+
+    blockers = find_blockers(graph, ("shop", "0003"), {("shop", "0002")})
+
+    assert (not blockers) == overtakes
 
 
 # Constraints that Django drops with the index of their column
 
-UNINDEX = migrations.AlterField(
-    "Book", "shelf", refer("shop.Shelf", db_constraint=False, db_index=False)
-)
 
-
-def add_unique_with_size(*keys: Any, **options: Any) -> Operation:
+def add_unique_where_size_is_1(*keys: Any, **options: Any) -> Operation:
     unique = UniqueConstraint(*keys, name="new", condition=Q(size=1), **options)
     return migrations.AddConstraint("Book", unique)
 
 
-@pytest.mark.parametrize("others", [[], [REMOVE_N]], ids=["preferred", "required"])
+@pytest.mark.parametrize(
+    "others", [[], [migrations.RemoveField("Book", "n")]], ids=["preferred", "required"]
+)
 @pytest.mark.parametrize(
     ("addition", "is_refused"),
     [
-        (add_unique_with_size(fields=["shelf"]), True),
-        (add_unique_with_size(F("shelf_id").desc()), True),
-        (add_unique_with_size(F("shelf") + 1), False),
-        (add_unique_with_size(fields=["shelf", "rank"]), False),
+        (add_unique_where_size_is_1(fields=["shelf"]), True),
+        (add_unique_where_size_is_1(F("shelf_id").desc()), True),
+        (add_unique_where_size_is_1(F("shelf") + 1), False),
+        (add_unique_where_size_is_1(fields=["shelf", "rank"]), False),
         (migrations.AlterUniqueTogether("Book", {("shelf",)}), False),
     ],
 )
 def test_early_constraint_is_refused_if_a_postponed_removal_would_drop_it(
-    others: Step, addition: Operation, is_refused: bool
+    others: PendingMigration, addition: Operation, is_refused: bool
 ) -> None:
-    problems = find_problems([ADD_SIZE], [UNINDEX, *others], [addition])
-    assert ("removes db_index" in problems) == is_refused
-    assert not find_problems([ADD_SIZE], [Stage.PRE_DEPLOY, UNINDEX], [addition])
-    assert not find_problems([UNINDEX], [CREATE_VIEW], [ADD_SIZE], [addition])
+    """Removing db_index makes Django drop every index on just that column.
+
+    That includes a constraint that ran ahead of the removal.
+    """
+    add_size = migrations.AddField("Book", "size", IntegerField(null=True))
+    remove_index = migrations.AlterField(
+        "Book", "shelf", refer("shop.Shelf", db_constraint=False, db_index=False)
+    )
+    errors = find_schedule_errors([add_size], [remove_index, *others], [addition])
+    assert ("removes db_index" in errors) == is_refused
+
+    # There's no conflict if the index is removed before the rollout too.
+    assert not find_schedule_errors(
+        [add_size], [Stage.PRE_DEPLOY, remove_index], [addition]
+    )
+    assert not find_schedule_errors(
+        [remove_index],
+        [migrations.RunSQL("CREATE VIEW one AS SELECT 1")],
+        [add_size],
+        [addition],
+    )
 
 
 # Third-party apps
 
-REMOVE_ONE_TITLE = migrations.RemoveConstraint("Book", "one_title")
-RESTORE_ONE_TITLE = migrations.AddConstraint("Book", BOOK_CONSTRAINTS[0])
-
 
 @pytest.fixture
-def third_party(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def third_party_without_fallback(
+    settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Treat every app as third-party, with no fallback stage."""
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
 
 
-def test_mixed_file_is_split_without_a_fallback(third_party: None) -> None:
-    schedule = schedule_steps([REMOVE_N, ADD_SIZE])
+def test_mixed_file_is_split_without_a_fallback(
+    third_party_without_fallback: None,
+) -> None:
+    """The first part, which runs before the rollout, is the AddField at index 1."""
+    schedule = schedule_pending(
+        [
+            migrations.RemoveField("Book", "n"),
+            migrations.AddField("Book", "size", IntegerField(null=True)),
+        ]
+    )
+
     assert not schedule.problems
     assert schedule.first_parts == {("shop", "0002"): [1]}
 
 
 def test_file_is_split_although_the_next_one_restores_its_constraint(
-    third_party: None,
+    third_party_without_fallback: None,
 ) -> None:
-    schedule = schedule_steps(
-        [REMOVE_ONE_TITLE, REMOVE_N], [ADD_SIZE, RESTORE_ONE_TITLE]
+    """The constraint's removal, at index 0, is the part that runs pre-deploy."""
+    schedule = schedule_pending(
+        [
+            migrations.RemoveConstraint("Book", "one_title"),
+            migrations.RemoveField("Book", "n"),
+        ],
+        [
+            migrations.AddField("Book", "size", IntegerField(null=True)),
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["title"], name="one_title")
+            ),
+        ],
     )
     assert schedule.judged[0].first_part == [0]
 
 
 def test_file_is_not_split_between_a_removal_and_its_restoration(
-    third_party: None,
+    third_party_without_fallback: None,
 ) -> None:
-    late = Backfill("Book", "n", 1)
-    [judged] = schedule_steps(
-        [ADD_SIZE, REMOVE_ONE_TITLE, late, RESTORE_ONE_TITLE]
-    ).judged
+    """The removal (index 1) and the addition (index 3) run in the same stage."""
+    backfill = Backfill("Book", "n", 1)
+
+    schedule = schedule_pending(
+        [
+            migrations.AddField("Book", "size", IntegerField(null=True)),
+            migrations.RemoveConstraint("Book", "one_title"),
+            backfill,
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["title"], name="one_title")
+            ),
+        ]
+    )
+
+    [judged] = schedule.judged
     assert (1 in judged.first_part) == (3 in judged.first_part)

@@ -1,4 +1,4 @@
-"""An operation overtakes a postponed one only if the result stays the same."""
+"""An operation only runs ahead of a postponed one if the result stays the same."""
 
 from __future__ import annotations
 
@@ -22,13 +22,10 @@ from syzygy.analysis.operation_info import analyze
 from syzygy.stages.ordering.overtaking import can_swap
 from tests.support.fields import char, money, refer
 
-UPDATE = migrations.RunSQL("UPDATE shop_book SET n = n")
-DROP_LINKS = migrations.RunSQL("DROP TABLE links")
-BY_N = Index(fields=["n"], name="by_n")
 
-
-def may_overtake(later: Operation, earlier: Operation) -> bool:
-    return can_swap(analyze([later], "shop"), analyze([earlier], "shop"))
+def can_run_ahead(later: Operation, *, of: Operation) -> bool:
+    """Return whether ``later`` can be applied before an earlier, postponed one."""
+    return can_swap(analyze([later], "shop"), analyze([of], "shop"))
 
 
 @pytest.mark.parametrize(
@@ -44,17 +41,26 @@ def may_overtake(later: Operation, earlier: Operation) -> bool:
 def test_data_migration_overtakes_only_an_alteration_that_keeps_the_values(
     field: Field, expected: bool
 ) -> None:
-    assert may_overtake(UPDATE, migrations.AlterField("Book", "n", field)) is expected
+    assert (
+        can_run_ahead(
+            migrations.RunSQL("UPDATE shop_book SET n = n"),
+            of=migrations.AlterField("Book", "n", field),
+        )
+        is expected
+    )
 
 
 def test_data_migration_does_not_overtake_an_addition() -> None:
-    assert not may_overtake(
-        UPDATE, migrations.AddField("Book", "n", IntegerField(null=True))
+    assert not can_run_ahead(
+        migrations.RunSQL("UPDATE shop_book SET n = n"),
+        of=migrations.AddField("Book", "n", IntegerField(null=True)),
     )
 
 
 def test_unrelated_model_overtakes_sql_that_drops() -> None:
-    assert may_overtake(migrations.CreateModel("Shelf", []), DROP_LINKS)
+    assert can_run_ahead(
+        migrations.CreateModel("Shelf", []), of=migrations.RunSQL("DROP TABLE links")
+    )
 
 
 @pytest.mark.parametrize(
@@ -66,13 +72,15 @@ def test_unrelated_model_overtakes_sql_that_drops() -> None:
             id="column-of-a-foreign-key",
         ),
         pytest.param(
-            DROP_LINKS,
+            migrations.RunSQL("DROP TABLE links"),
             migrations.CreateModel("Shelf", [], {"db_table": "links"}),
             id="table",
         ),
         pytest.param(
             migrations.RunSQL("DROP INDEX by_n; DROP TABLE links"),
-            migrations.CreateModel("Shelf", [], {"indexes": [BY_N]}),
+            migrations.CreateModel(
+                "Shelf", [], {"indexes": [Index(fields=["n"], name="by_n")]}
+            ),
             id="index-of-a-new-model",
         ),
         pytest.param(
@@ -81,7 +89,7 @@ def test_unrelated_model_overtakes_sql_that_drops() -> None:
             id="join-table-of-a-new-model",
         ),
         pytest.param(
-            DROP_LINKS,
+            migrations.RunSQL("DROP TABLE links"),
             migrations.AddField(
                 "Book", "tags", ManyToManyField("shop.Tag", db_table="links")
             ),
@@ -92,35 +100,38 @@ def test_unrelated_model_overtakes_sql_that_drops() -> None:
 def test_addition_does_not_overtake_a_drop_of_its_name(
     drop: Operation, addition: Operation
 ) -> None:
-    assert not may_overtake(addition, drop)
+    assert not can_run_ahead(addition, of=drop)
 
 
 def test_join_table_does_not_overtake_a_drop_of_its_truncated_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """Django shortens the join table's name to the one that the SQL drops."""
     monkeypatch.setattr(connection.ops, "max_name_length", lambda: 20)
     table = truncate_name("shop_book_similar_books", 20)
     addition = migrations.AddField(
         "Book", "similar_books", ManyToManyField("shop.Book")
     )
-    assert not may_overtake(addition, migrations.RunSQL(f"DROP TABLE {table}"))
+
+    assert not can_run_ahead(addition, of=migrations.RunSQL(f"DROP TABLE {table}"))
 
 
 def test_foreign_key_is_not_altered_before_a_validation() -> None:
-    """Django adds the constraint again, under a name that the validation lacks."""
+    """Django would recreate the constraint under a name the validation doesn't use."""
     validation = ValidateConstraint("Book", "book_has_shelf")
-    assert may_overtake(migrations.AlterField("Book", "title", char()), validation)
-    assert not may_overtake(
-        migrations.AlterField("Book", "shelf", refer("Shelf")), validation
+
+    assert can_run_ahead(migrations.AlterField("Book", "title", char()), of=validation)
+    assert not can_run_ahead(
+        migrations.AlterField("Book", "shelf", refer("Shelf")), of=validation
     )
 
 
-class OwnSQL(migrations.RunSQL):
-    """It may run more than its SQL."""
+class CustomRunSQL(migrations.RunSQL):
+    """A subclass, which might run more than its SQL."""
 
 
-class OwnConstraint(migrations.AddConstraint):
-    """It may do more than add its constraint."""
+class CustomAddConstraint(migrations.AddConstraint):
+    """A subclass, which might do more than add its constraint."""
 
 
 def read_books(apps: Any, editor: Any) -> None:
@@ -135,16 +146,11 @@ def run_sql(apps: Any, editor: Any) -> None:
     editor.execute("SELECT 1")
 
 
-DROP_SIZE = migrations.RunSQL("ALTER TABLE shop_shelf DROP COLUMN size")
-REMOVE_SIZE = migrations.RemoveField("Book", "size")
-ONE_N = UniqueConstraint(fields=["n"], name="one_n")
-
-
 @pytest.mark.parametrize(
     ("later", "expected"),
     [
-        (UPDATE, True),
-        (OwnSQL(UPDATE.sql), False),
+        (migrations.RunSQL("UPDATE shop_book SET n = n"), True),
+        (CustomRunSQL("UPDATE shop_book SET n = n"), False),
         (migrations.RunSQL("INSERT INTO shop_shelf VALUES (1)"), False),
         (migrations.RunSQL("DELETE FROM shop_book"), False),
         (migrations.RunSQL("CALL clean_up()"), False),
@@ -166,11 +172,14 @@ ONE_N = UniqueConstraint(fields=["n"], name="one_n")
         ),
     ],
 )
-def test_only_what_cannot_need_a_drop_by_sql_overtakes_it(
+def test_only_operations_that_cannot_depend_on_a_drop_by_sql_overtake_it(
     later: Operation, expected: bool
 ) -> None:
-    assert may_overtake(later, DROP_SIZE) is expected
-    assert not may_overtake(later, OwnSQL(DROP_SIZE.sql))
+    """Nothing overtakes the same SQL in a subclass, which might do more than drop."""
+    drop = "ALTER TABLE shop_shelf DROP COLUMN size"
+
+    assert can_run_ahead(later, of=migrations.RunSQL(drop)) is expected
+    assert not can_run_ahead(later, of=CustomRunSQL(drop))
 
 
 @pytest.mark.parametrize(
@@ -187,32 +196,73 @@ def test_only_what_cannot_need_a_drop_by_sql_overtakes_it(
 def test_removal_is_overtaken_only_if_it_still_works_afterwards(
     later: Operation, expected: bool
 ) -> None:
-    assert may_overtake(later, REMOVE_SIZE) is expected
+    """The removal would do nothing on an unmanaged Book, and might refer to Shelf."""
+    assert can_run_ahead(later, of=migrations.RemoveField("Book", "size")) is expected
 
 
-def test_validation_is_overtaken_unless_its_constraint_is_concerned() -> None:
+def test_validation_is_overtaken_by_the_removal_of_another_constraint_only() -> None:
     validation = ValidateConstraint("Book", "positive")
-    assert may_overtake(migrations.RemoveConstraint("Book", "other"), validation)
-    assert not may_overtake(migrations.RemoveConstraint("Book", "positive"), validation)
-    assert not may_overtake(UPDATE, CreateExtension("hstore"))
+
+    assert can_run_ahead(migrations.RemoveConstraint("Book", "other"), of=validation)
+    assert not can_run_ahead(
+        migrations.RemoveConstraint("Book", "positive"), of=validation
+    )
+
+
+def test_data_migration_does_not_overtake_an_extension() -> None:
+    assert not can_run_ahead(
+        migrations.RunSQL("UPDATE shop_book SET n = n"), of=CreateExtension("hstore")
+    )
 
 
 @pytest.mark.parametrize(
     ("constraint", "earlier", "expected"),
     [
-        (migrations.AddConstraint("Tag", ONE_N), UPDATE, True),
-        (migrations.AlterUniqueTogether("Tag", {("n", "id")}), UPDATE, True),
-        (migrations.AddConstraint("Book", ONE_N), UPDATE, False),
-        (OwnConstraint("Tag", ONE_N), UPDATE, False),
-        (
-            migrations.AddConstraint("Tag", ONE_N),
+        pytest.param(
+            migrations.AddConstraint(
+                "Tag", UniqueConstraint(fields=["n"], name="one_n")
+            ),
+            migrations.RunSQL("UPDATE shop_book SET n = n"),
+            True,
+            id="new-table",
+        ),
+        pytest.param(
+            migrations.AlterUniqueTogether("Tag", {("n", "id")}),
+            migrations.RunSQL("UPDATE shop_book SET n = n"),
+            True,
+            id="unique-together",
+        ),
+        pytest.param(
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["n"], name="one_n")
+            ),
+            migrations.RunSQL("UPDATE shop_book SET n = n"),
+            False,
+            id="existing-table",
+        ),
+        pytest.param(
+            CustomAddConstraint("Tag", UniqueConstraint(fields=["n"], name="one_n")),
+            migrations.RunSQL("UPDATE shop_book SET n = n"),
+            False,
+            id="subclass",
+        ),
+        pytest.param(
+            migrations.AddConstraint(
+                "Tag", UniqueConstraint(fields=["n"], name="one_n")
+            ),
             migrations.RunSQL("DROP INDEX one_n"),
             False,
+            id="sql-frees-the-name",
         ),
     ],
 )
 def test_constraint_overtakes_sql_together_with_its_new_table(
     constraint: Operation, earlier: Operation, expected: bool
 ) -> None:
+    """A migration creates Tag and adds a constraint, after one with postponed SQL.
+
+    It can only run first if the constraint is on the new table and the SQL can't affect
+    it.
+    """
     later = analyze([migrations.CreateModel("Tag", []), constraint], "shop")
     assert can_swap(later, analyze([earlier], "shop")) is expected

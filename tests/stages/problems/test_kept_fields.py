@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
-from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate, refusal
-from tests.support.diagnostics import refused_with
-from tests.support.sources import write
-from tests.support.sql import column
+from django.db import migrations
+from django.db.models import F
 
-ADD = 'm.AddField("book", "label", models.CharField(max_length=50, null=True))'
-CONVERT = (
-    'ConvertFields("book", {"label": models.F("title")}, {"title": models.F("label")})'
-)
+from syzygy.operations import ConvertFields
+from tests.support.books import Books
+from tests.support.commands import migrate, run
+from tests.support.diagnostics import refused_with
+from tests.support.fields import char
+from tests.support.sql import applied, column
 
 
 def test_conversion_of_a_kept_field_is_refused(books: Books) -> None:
+    """No migration removes "title", so the advice points to the "derive" recipe."""
     books.deploy()
     books.insert(title="Emma")
     books.insert(title="Dune")
-    write(books, 2, ADD)
-    write(books, 3, CONVERT)
-    advice = "--explain derive"
-    assert advice in refusal()
-    assert advice in check_migrations("--all")
+    books.add(migrations.AddField("book", "label", char(50, null=True)))
+    books.add(ConvertFields("book", {"label": F("title")}, {"title": F("label")}))
+
+    assert "--explain derive" in run("migrate", "--pre-deploy", status=1)
+    assert applied() == ["0001"]
+    assert "--explain derive" in run("check_migrations", "--all", status=1)
     with refused_with("convert-fields"):
         migrate()
 
@@ -30,9 +31,15 @@ def test_conversion_of_a_kept_field_is_refused(books: Books) -> None:
 def test_later_migration_may_remove_the_old_field(books: Books) -> None:
     books.deploy()
     books.insert(title="Emma")
-    write(books, 2, f"{ADD}, {CONVERT}")
-    write(books, 3, 'm.RemoveField("book", "title")')
-    assert "no errors" in check_migrations("--all")
+    books.add(
+        migrations.AddField("book", "label", char(50, null=True)),
+        ConvertFields("book", {"label": F("title")}, {"title": F("label")}),
+    )
+    books.add(migrations.RemoveField("book", "title"))
+
+    output = run("check_migrations", "--all")
     migrate("shop", "0002")
     migrate()
+
+    assert "no errors" in output
     assert column("label") == ["Emma"]

@@ -18,7 +18,9 @@ from tests.support.plugin import require_program
 from tests.support.schema import schema
 from tests.support.sql import column, execute, query
 
-TAKE_IT_BACK = "To take back a removal that no deployed database has applied"
+ADVICE_TO_TAKE_BACK_THE_REMOVAL = (
+    "To take back a removal that no deployed database has applied"
+)
 
 
 def rerun_makemigrations(last_name: str) -> str:
@@ -37,13 +39,19 @@ def delete_operations(books: Books, name: str) -> None:
 
 
 def test_field_keeps_its_values(books: Books) -> None:
+    """A field is added again while its removal is still postponed.
+
+    The error says to empty both migrations, and doing so keeps the data.
+    """
     books.deploy(pages=models.IntegerField(db_index=True))
     books.insert(title="Emma", pages=474)
     books.add(migrations.RemoveField("Book", "pages"), name="remove")
     books.add(migrations.AddField("Book", "price", models.IntegerField(null=True)))
     migrate("--pre-deploy")
     pages = models.IntegerField(db_index=True, default=0)
-    books.add(migrations.AddField("Book", "pages", pages, False), name="add")
+    books.add(
+        migrations.AddField("Book", "pages", pages, preserve_default=False), name="add"
+    )
 
     error = run("migrate", "--pre-deploy", status=1)
     delete_operations(books, "0002_remove")
@@ -51,7 +59,7 @@ def test_field_keeps_its_values(books: Books) -> None:
     assert "No changes detected" in rerun_makemigrations("0003_step")
     roll_out()
 
-    assert f"help: {TAKE_IT_BACK}" in error
+    assert f"help: {ADVICE_TO_TAKE_BACK_THE_REMOVAL}" in error
     assert "which drops any columns and tables that it removed" in error
     assert column("pages") == [474]
     books.assert_same_as_django()
@@ -60,6 +68,7 @@ def test_field_keeps_its_values(books: Books) -> None:
 def test_values_that_the_release_without_the_field_omitted_are_filled(
     books: Books,
 ) -> None:
+    """Rows inserted without "pages" get its default once the removal is taken back."""
     books.deploy(pages=models.IntegerField(default=1))
     books.insert(title="Emma", pages=474)
     before = schema()
@@ -83,6 +92,10 @@ def test_values_that_the_release_without_the_field_omitted_are_filled(
 def test_model_keeps_its_rows(
     books: Books, options: dict[str, Any], table: str
 ) -> None:
+    """A model is created again while its deletion is still postponed.
+
+    The error says to empty both migrations, and doing so keeps the data.
+    """
     books.deploy()
     fields: Any = [("id", models.BigAutoField(primary_key=True))]
     books.add(migrations.CreateModel("Tag", fields, options), name="tag")
@@ -98,7 +111,7 @@ def test_model_keeps_its_rows(
     delete_operations(books, "0005_add")
     roll_out()
 
-    assert TAKE_IT_BACK in error
+    assert ADVICE_TO_TAKE_BACK_THE_REMOVAL in error
     assert query(f"SELECT id FROM {table}") == [(7,)]
 
 
@@ -108,6 +121,10 @@ def test_model_keeps_its_rows(
 def test_many_to_many_field_keeps_its_rows(
     books: Books, db_table: str | None, table: str
 ) -> None:
+    """A field is added again while its removal is still postponed.
+
+    The error says to empty both migrations, and doing so keeps the data.
+    """
     books.deploy()
     books.insert(title="Emma")
     sequels: Any = models.ManyToManyField("shop.Book", db_table=db_table)
@@ -125,14 +142,15 @@ def test_many_to_many_field_keeps_its_rows(
     assert "No changes detected" in rerun_makemigrations("0002_sequels")
     roll_out()
 
-    assert TAKE_IT_BACK in error
+    assert ADVICE_TO_TAKE_BACK_THE_REMOVAL in error
     assert query(f"SELECT from_book_id, to_book_id FROM {table}") == [(1, 1)]
     assert schema() == before
 
 
-def test_review_explains_how_to_take_back_a_deleted_removal(
+def test_check_migrations_explains_how_to_take_back_a_committed_removal(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Deleting or emptying the migration causes a warning until it's ignored."""
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="Emma", pages=474)
     books.add(migrations.RemoveField("Book", "pages"), name="remove")
@@ -153,7 +171,11 @@ def test_review_explains_how_to_take_back_a_deleted_removal(
     after_ignoring = run("check_migrations", "--since", "HEAD")
     roll_out()
 
-    assert TAKE_IT_BACK in read_warnings(after_deleting, "edited-migration")
-    assert TAKE_IT_BACK in read_warnings(after_editing, "edited-migration")
+    assert ADVICE_TO_TAKE_BACK_THE_REMOVAL in read_warnings(
+        after_deleting, "edited-migration"
+    )
+    assert ADVICE_TO_TAKE_BACK_THE_REMOVAL in read_warnings(
+        after_editing, "edited-migration"
+    )
     assert not read_warnings(after_ignoring)
     assert column("pages") == [474]

@@ -1,17 +1,18 @@
-"""When an operation of the project, or of a third-party app, runs."""
+"""Which stage a project's or third-party app's custom operation runs in."""
 
 from __future__ import annotations
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import connection
 
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate, refusal
+from tests.support.commands import migrate, run
 from tests.support.sources import write
-from tests.support.sql import execute
+from tests.support.sql import applied, execute
 
-OPERATION = """
+# The source of Drop(), a custom operation that drops the table "titles".
+DROP_OPERATION_SOURCE = """
 from django.db.migrations.operations.base import Operation, OperationCategory
 from syzygy.stages.rules import post, pre, rule
 
@@ -25,67 +26,90 @@ class Drop(Operation):
     def database_forwards(self, app_label, editor, *states):
         editor.execute("DROP TABLE titles")
 """
-RULE = "rule(Drop)(lambda operation, context: {}('drop', 'The rule says so.'))"
-PROXY = "m.CreateModel('Title', [], {'proxy': True}, bases=('shop.book',))"
-UNMANAGED = "m.CreateModel('Title', [], {'managed': False})"
-
-
-@pytest.fixture(autouse=True)
-def _deployed(books: Books) -> None:
-    books.deploy()
-    execute("CREATE TABLE titles (id integer)")
-
-
-def assert_drop_is_postponed() -> None:
-    migrate("--pre-deploy")
-    assert "titles" in connection.introspection.table_names()
-    migrate()
-    assert "titles" not in connection.introspection.table_names()
 
 
 @pytest.mark.parametrize(
     "operations",
     [
         "Drop()",
-        "m.SeparateDatabaseAndState([Drop()])",
+        "migrations.SeparateDatabaseAndState([Drop()])",
     ],
 )
 def test_removal_needs_a_declared_stage(books: Books, operations: str) -> None:
-    write(books, 2, UNMANAGED)
+    """Drop() is a custom operation in the category REMOVAL that drops "titles"."""
+    books.deploy()
+    execute("CREATE TABLE titles (id integer)")
+    write(books, 2, "migrations.CreateModel('Title', [], {'managed': False})")
     migrate()
-    write(books, 3, operations, head=OPERATION)
-    assert "is a removal" in refusal()
-    assert "is a removal" in check_migrations()
-    write(books, 3, operations, "stage = Stage.POST_DEPLOY", OPERATION)
-    assert_drop_is_postponed()
+    write(books, 3, operations, head=DROP_OPERATION_SOURCE)
+
+    assert "is a removal" in run("migrate", "--pre-deploy", status=1)
+    assert applied() == ["0001", "0002"]
+    assert "is a removal" in run("check_migrations", status=1)
+
+    write(books, 3, operations, "stage = Stage.POST_DEPLOY", head=DROP_OPERATION_SOURCE)
+    migrate("--pre-deploy")
+    assert "titles" in connection.introspection.table_names()
+    migrate()
+    assert "titles" not in connection.introspection.table_names()
 
 
 def test_removal_with_a_rule_needs_no_declared_stage(books: Books) -> None:
-    write(books, 2, "Drop()", head=OPERATION + RULE.format("pre"))
+    """Drop() is a custom operation that drops "titles". Its rule says pre-deploy."""
+    books.deploy()
+    execute("CREATE TABLE titles (id integer)")
+    rule = "rule(Drop)(lambda operation, context: pre('drop', 'The rule says so.'))"
+    write(books, 2, "Drop()", head=DROP_OPERATION_SOURCE + rule)
+
     migrate("--pre-deploy")
+
     assert "titles" not in connection.introspection.table_names()
 
 
 @pytest.mark.parametrize("result", ["None", "[]", "Stage.POST_DEPLOY", "'post'"])
 def test_rule_without_a_verdict_is_an_error(books: Books, result: str) -> None:
+    """Drop() is a custom operation that would drop "titles"."""
+    books.deploy()
+    execute("CREATE TABLE titles (id integer)")
     rule = f"rule(Drop)(lambda operation, context: {result})"
-    write(books, 2, "Drop()", head=OPERATION + rule)
+    write(books, 2, "Drop()", head=DROP_OPERATION_SOURCE + rule)
+
     message = r"The rule for Drop in \S+0002\w+ returned no verdict"
-    for command in ["check", "--tag=syzygy"], ["check_migrations"]:
-        with pytest.raises(CommandError, match=message):
-            call_command(*command)
+    with pytest.raises(CommandError, match=message):
+        run("check", "--tag=syzygy")
+    with pytest.raises(CommandError, match=message):
+        run("check_migrations")
     with pytest.raises(CommandError, match=message):
         migrate("--pre-deploy")
+
     assert "titles" in connection.introspection.table_names()
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-@pytest.mark.parametrize("model", [PROXY, UNMANAGED], ids=["proxy", "unmanaged"])
+@pytest.mark.parametrize(
+    "model",
+    [
+        "migrations.CreateModel('Title', [], {'proxy': True}, bases=('shop.book',))",
+        "migrations.CreateModel('Title', [], {'managed': False})",
+    ],
+    ids=["proxy", "unmanaged"],
+)
 def test_rule_applies_to_a_model_without_a_table(
     books: Books, model: str, is_new: bool
 ) -> None:
+    """Drop() is a custom operation on the model Title that drops "titles".
+
+    Its rule postpones it, even though Django doesn't manage a table for that model.
+    """
+    books.deploy()
+    execute("CREATE TABLE titles (id integer)")
     write(books, 2, model)
     if not is_new:
         migrate()
-    write(books, 3, "Drop()", head=OPERATION + RULE.format("post"))
-    assert_drop_is_postponed()
+    rule = "rule(Drop)(lambda operation, context: post('drop', 'The rule says so.'))"
+    write(books, 3, "Drop()", head=DROP_OPERATION_SOURCE + rule)
+
+    migrate("--pre-deploy")
+    assert "titles" in connection.introspection.table_names()
+    migrate()
+    assert "titles" not in connection.introspection.table_names()

@@ -1,4 +1,4 @@
-"""A unique constraint that ignores the old release's rows exists before the rollout."""
+"""A unique constraint that the old release can't violate is added pre-deploy."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ from django.db.models import (
 )
 from django.db.models.functions import Coalesce, Lower
 
+from syzygy import Stage
 from syzygy.operations import Backfill
 from syzygy.stages.unsupported import is_unsupported
 from tests.support.books import Books
 from tests.support.changes import develop
-from tests.support.commands import check, check_migrations, migrate, refusal
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import find_warnings
 from tests.support.fields import char, refer
 from tests.support.marks import only_postgresql, only_servers
@@ -34,48 +35,67 @@ from tests.support.schema import schema
 from tests.support.sources import write
 from tests.support.sql import applied, column, execute
 
-OPTIONAL = char(null=True)
-ADD_REF = migrations.AddField("book", "ref", OPTIONAL)
-DROP_NOTE = migrations.RemoveField("book", "note")
-OLD_ROW = "INSERT INTO shop_book (title) VALUES ('a')"
-NEW_ROW = "INSERT INTO shop_book (title, ref) VALUES ('a', '1')"
-
-
-def unique(*keys: Any, **options: Any) -> UniqueConstraint:
-    if all(isinstance(key, str) for key in keys):
-        return UniqueConstraint(fields=keys, name="one_ref", **options)
-    return UniqueConstraint(*keys, name="one_ref", **options)
-
-
-ADD_PAIR = migrations.AddConstraint("book", unique("title", "ref"))
-
 
 def assert_only_new_duplicates_are_rejected() -> None:
-    execute(OLD_ROW)
-    execute(OLD_ROW)
-    execute(NEW_ROW)
+    """Assert that duplicate titles are allowed without a "ref", but not with one.
+
+    The old release inserts rows without that column, and the new release sets it.
+    """
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+    execute("INSERT INTO shop_book (title, ref) VALUES ('a', '1')")
     with pytest.raises(IntegrityError):
-        execute(NEW_ROW)
+        execute("INSERT INTO shop_book (title, ref) VALUES ('a', '1')")
 
 
 @pytest.mark.parametrize(
     ("field", "constraint"),
     [
-        (OPTIONAL, unique("title", "ref")),
-        (char(null=True, default=None), unique("title", "ref")),
-        (OPTIONAL, unique(Lower("ref").desc(), "title")),
-        (OPTIONAL, unique("title", condition=Q(ref__isnull=False))),
-        (OPTIONAL, unique("title", condition=Q(ref="1"))),
-        (BooleanField(default=False), unique("title", condition=Q(ref=True))),
-        (OPTIONAL, None),
+        pytest.param(
+            char(null=True),
+            UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+            id="pair",
+        ),
+        pytest.param(
+            char(null=True, default=None),
+            UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+            id="default-none",
+        ),
+        pytest.param(
+            char(null=True),
+            UniqueConstraint(Lower("ref").desc(), "title", name="one_ref"),
+            id="expression",
+        ),
+        pytest.param(
+            char(null=True),
+            UniqueConstraint(
+                fields=["title"], name="one_ref", condition=Q(ref__isnull=False)
+            ),
+            id="where-not-null",
+        ),
+        pytest.param(
+            char(null=True),
+            UniqueConstraint(fields=["title"], name="one_ref", condition=Q(ref="1")),
+            id="where-equal",
+        ),
+        pytest.param(
+            BooleanField(default=False),
+            UniqueConstraint(fields=["title"], name="one_ref", condition=Q(ref=True)),
+            id="where-true",
+        ),
+        pytest.param(char(null=True), None, id="unique-together"),
     ],
 )
 def test_generated_constraint_holds_during_the_rollout(
     books: Books, field: Field, constraint: UniqueConstraint | None
 ) -> None:
+    """``makemigrations`` adds "ref" with a constraint on it, and removes "note".
+
+    The constraint ignores the old release's rows, so it's in place before the rollout.
+    ``None`` stands for ``unique_together``.
+    """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
-
     before = schema()
     options: dict[str, Any] = {"unique_together": {("title", "ref")}}
     if constraint:
@@ -83,13 +103,16 @@ def test_generated_constraint_holds_during_the_rollout(
     changes = {"Book.ref": field, "Book.note": None, "Book": options}
     state = MigrationLoader(None).project_state()
     develop(books.project, state, changes, disable_syzygy=False)
-    assert "no issues" in check()
+
+    assert "no issues" in run("check", "--tag=syzygy")
     assert not find_warnings(migrate("--pre-deploy"))
     if not is_unsupported(constraint, connection):
         assert_only_new_duplicates_are_rejected()
         execute("DELETE FROM shop_book WHERE id > 1")
+
     migrate()
     books.assert_same_as_django()
+
     migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert schema() == before
@@ -98,14 +121,50 @@ def test_generated_constraint_holds_during_the_rollout(
 @pytest.mark.parametrize(
     ("field", "constraint"),
     [
-        (char(null=True, default="x"), unique("title", "ref")),
-        (char(null=True, db_default="x"), unique("title", "ref")),
-        (OPTIONAL, unique("title", "ref", nulls_distinct=False)),
-        (OPTIONAL, unique(Coalesce("ref", Value("")), "title")),
-        (OPTIONAL, unique("title", condition=Q(ref__isnull=True))),
-        (OPTIONAL, unique("title", condition=Q(ref=None))),
-        (OPTIONAL, unique("title", condition=~Q(ref="1"))),
-        (BooleanField(default=True), unique("title", condition=Q(ref=True))),
+        pytest.param(
+            char(null=True, default="x"),
+            UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+            id="default",
+        ),
+        pytest.param(
+            char(null=True, db_default="x"),
+            UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+            id="db-default",
+        ),
+        pytest.param(
+            char(null=True),
+            UniqueConstraint(
+                fields=["title", "ref"], name="one_ref", nulls_distinct=False
+            ),
+            id="nulls-not-distinct",
+        ),
+        pytest.param(
+            char(null=True),
+            UniqueConstraint(Coalesce("ref", Value("")), "title", name="one_ref"),
+            id="coalesce",
+        ),
+        pytest.param(
+            char(null=True),
+            UniqueConstraint(
+                fields=["title"], name="one_ref", condition=Q(ref__isnull=True)
+            ),
+            id="where-null",
+        ),
+        pytest.param(
+            char(null=True),
+            UniqueConstraint(fields=["title"], name="one_ref", condition=Q(ref=None)),
+            id="where-none",
+        ),
+        pytest.param(
+            char(null=True),
+            UniqueConstraint(fields=["title"], name="one_ref", condition=~Q(ref="1")),
+            id="negated",
+        ),
+        pytest.param(
+            BooleanField(default=True),
+            UniqueConstraint(fields=["title"], name="one_ref", condition=Q(ref=True)),
+            id="where-default",
+        ),
     ],
 )
 def test_constraint_that_the_old_release_can_violate_is_postponed(
@@ -113,34 +172,42 @@ def test_constraint_that_the_old_release_can_violate_is_postponed(
 ) -> None:
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
-
     books.add(migrations.AddField("book", "ref", field))
     books.add(migrations.AddConstraint("book", constraint))
     books.project.ignore("shared-key")
+
     migrate("--pre-deploy")
-    execute(OLD_ROW)
-    execute(OLD_ROW)
+
+    # The old release can still insert duplicates.
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
 
 
 def test_later_default_postpones_the_constraint(books: Books) -> None:
+    """The db_default would give all of the old release's rows the same "ref"."""
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
-
-    books.add(ADD_REF)
-    books.add(ADD_PAIR)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(
+        migrations.AddConstraint(
+            "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+        )
+    )
     books.add(migrations.AlterField("book", "ref", char(null=True, db_default="x")))
+
     migrate("--pre-deploy")
+
     assert "0003" not in applied()
 
 
-def fill_refs(apps: Any, editor: Any) -> None:
+def set_every_ref_to_1(apps: Any, editor: Any) -> None:
     apps.get_model("shop", "Book").objects.update(ref="1")
 
 
 @pytest.mark.parametrize(
     "fill",
     [
-        migrations.RunPython(fill_refs),
+        migrations.RunPython(set_every_ref_to_1),
         migrations.RunSQL("UPDATE shop_book SET ref = '1'"),
     ],
 )
@@ -149,113 +216,163 @@ def test_old_release_can_update_the_rows_that_are_filled_before_the_rollout(
 ) -> None:
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
-
     execute("INSERT INTO shop_book (title) VALUES ('b')")
-    books.add(ADD_REF)
-    books.add_pre_deploy(fill)
-    books.add(ADD_PAIR)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(fill, stage=Stage.PRE_DEPLOY)
+    books.add(
+        migrations.AddConstraint(
+            "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+        )
+    )
+
     migrate("--pre-deploy")
+
+    # Both books have the same ref, so this would fail if the constraint existed.
     execute("UPDATE shop_book SET title = 'a'")
 
 
 def test_repeated_command_still_adds_the_constraint(books: Books) -> None:
+    """The first attempt adds "ref" and then fails. The field still counts as new."""
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(migrations.RunSQL("SELECT id FROM missing", ""), stage=Stage.PRE_DEPLOY)
+    books.add(
+        migrations.AddConstraint(
+            "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+        )
+    )
 
-    books.add(ADD_REF)
-    books.add_pre_deploy(migrations.RunSQL("SELECT id FROM missing", ""))
-    books.add(ADD_PAIR)
     with pytest.raises(CommandError, match="missing"):
         migrate("--pre-deploy")
     execute("CREATE TABLE missing (id integer)")
     migrate("--pre-deploy")
+
     assert_only_new_duplicates_are_rejected()
 
 
 def test_constraint_stays_behind_the_removal_of_duplicates_as_advised(
     books: Books,
 ) -> None:
+    """0003 removes duplicates after the rollout, so the constraint has to follow it.
+
+    The warning suggests an ignore comment, which silences it.
+    """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
+    fills = """
+        migrations.RunSQL("UPDATE shop_book SET ref = 1"),
+        migrations.RunSQL("UPDATE shop_book SET ref = id"),
+    """
+    field = "models.CharField(max_length=20, null=True)"
+    constraint = 'migrations.AlterUniqueTogether("book", {("title", "ref")})'
+    write(books, 2, f'migrations.AddField("book", "ref", {field})')
+    write(books, 3, fills, "stage = Stage.POST_DEPLOY")
+    write(books, 4, constraint)
 
-    unique = 'm.AlterUniqueTogether("book", {("title", "ref")})'
-    books.add(ADD_REF)
-    fills = [
-        migrations.RunSQL(f"UPDATE shop_book SET ref = {value}") for value in (1, "id")
-    ]
-    books.add(*fills, stage="post_deploy")
-    write(books, 4, unique)
-    [warning] = find_warnings(check_migrations(), "constraint-gap")
+    [warning] = find_warnings(run("check_migrations"), "constraint-gap")
     assert 'current order and add "# syzygy: ignore[constraint-gap]"' in warning
-    write(books, 4, f"\n# syzygy: ignore[constraint-gap]\n{unique}")
-    assert not find_warnings(
-        check_migrations() + migrate("--pre-deploy"), "constraint-gap"
-    )
+
+    write(books, 4, f"\n# syzygy: ignore[constraint-gap]\n{constraint}")
+    assert not find_warnings(run("check_migrations"), "constraint-gap")
+    assert not find_warnings(migrate("--pre-deploy"), "constraint-gap")
     migrate()
     assert len(applied()) == 4
 
 
-@pytest.mark.parametrize("cause", ["drop", "backfill"])
-def test_postponed_constraint_is_moved_as_advised(books: Books, cause: str) -> None:
-    """Earlier versions of ``makemigrations`` have put it into the file of a drop."""
+def test_constraint_that_shares_a_migration_with_a_drop_is_moved_as_advised(
+    books: Books,
+) -> None:
+    """Earlier versions of ``makemigrations`` put the constraint in the drop's file."""
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    drop_note = migrations.RemoveField("book", "note")
+    add_constraint = migrations.AddConstraint(
+        "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+    )
+    books.add(drop_note, add_constraint)
 
-    fill = Backfill("book", "ref", Lower("title"), where=Q(id__lt=0))
-    books.add(ADD_REF)
-    if cause == "drop":
-        books.add(DROP_NOTE, ADD_PAIR)
-    else:
-        books.add(fill, atomic=False)
-        books.add(ADD_PAIR)
-    assert "no issues" in check()
-    for output in (check_migrations(), migrate("--pre-deploy", "--plan")):
+    assert "no issues" in run("check", "--tag=syzygy")
+    for output in (run("check_migrations"), migrate("--pre-deploy", "--plan")):
         [warning] = find_warnings(output, "constraint-gap")
         assert "its own migration, right after" in warning
-    for number in range(3, books.count + 1):
-        books.project.path("shop", f"{number:04}_step").unlink()
-        books.project.forget("shop", f"{number:04}_step")
-    books.count = 2
-    books.add(ADD_PAIR)
-    books.add(DROP_NOTE if cause == "drop" else fill, atomic=cause == "drop")
+
+    # Follow the advice, and add the constraint right after its field.
+    books.correct(add_constraint)
+    books.add(drop_note, atomic=True)
     assert not find_warnings(migrate("--pre-deploy"), "constraint-gap")
     assert_only_new_duplicates_are_rejected()
     migrate()
 
 
-ID = "id", AutoField(primary_key=True)
-IN_PRESS = """
-from django.db import migrations as m
+def test_constraint_that_follows_a_backfill_is_moved_as_advised(books: Books) -> None:
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    backfill = Backfill("book", "ref", Lower("title"), where=Q(id__lt=0))
+    books.add(backfill, atomic=False, name="backfill")
+    add_constraint = migrations.AddConstraint(
+        "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+    )
+    books.add(add_constraint, name="constraint")
+
+    assert "no issues" in run("check", "--tag=syzygy")
+    for output in (run("check_migrations"), migrate("--pre-deploy", "--plan")):
+        [warning] = find_warnings(output, "constraint-gap")
+        assert "its own migration, right after" in warning
+
+    # Follow the advice, and add the constraint right after its field.
+    books.delete("0003_backfill", "0004_constraint")
+    books.add(add_constraint)
+    books.add(backfill, atomic=False)
+    assert not find_warnings(migrate("--pre-deploy"), "constraint-gap")
+    assert_only_new_duplicates_are_rejected()
+    migrate()
+
+
+ID_FIELD = "id", AutoField(primary_key=True)
+PRESS_MIGRATION_SOURCE = """
+from django.db import migrations
 
 def code(apps, editor):
     {body}
 
-class Migration(m.Migration):
+class Migration(migrations.Migration):
     stage = "pre_deploy"
     dependencies = [("press", "0001_initial"), ("shop", "0003_step")]
     operations = [{operation}]
 """
-AUTHORS = "apps.get_model('press.Author').objects"
 
 
-def add_to_press(books: Books, code: str) -> None:
-    """Write a data migration of another app, with SQL or the body of a function."""
+def add_pre_deploy_migration_to_press(books: Books, code: str) -> None:
+    """Write a pre-deploy migration in "press" that depends on shop.0003_step.
+
+    ``code`` is either SQL, which starts with a capital, or a ``RunPython`` function's
+    body.
+    """
     if code[0].isupper():
-        source = IN_PRESS.format(body="pass", operation=f"m.RunSQL({code!r}, '')")
+        source = PRESS_MIGRATION_SOURCE.format(
+            body="pass", operation=f"migrations.RunSQL({code!r}, '')"
+        )
     else:
-        source = IN_PRESS.format(body=code, operation="m.RunPython(code)")
+        source = PRESS_MIGRATION_SOURCE.format(
+            body=code, operation="migrations.RunPython(code)"
+        )
     books.project.write("press", "0002_code", source)
 
 
-@pytest.fixture
-def related(books: Books) -> Books:
-    """Two books, to which the models of another app lead. Its authors have a ref."""
+def deploy_two_books_with_author_and_reviews(books: Books) -> None:
+    """Apply shop's 0001 and 0002, and insert books titled "a" and "b".
+
+    The "press" app has their Author, which has its own "ref", and a Review of each.
+    """
     books.deploy()
     books.insert(title="a")
     books.insert(title="b")
     operations = [
-        migrations.CreateModel("Author", [ID, ("ref", OPTIONAL)]),
-        migrations.CreateModel("Review", [ID, ("subject", refer("shop.Book"))]),
+        migrations.CreateModel("Author", [ID_FIELD, ("ref", char(null=True))]),
+        migrations.CreateModel("Review", [ID_FIELD, ("subject", refer("shop.Book"))]),
     ]
     books.project.add(
         "press", "0001_initial", operations, dependencies=[("shop", "0001_step")]
@@ -269,67 +386,140 @@ def related(books: Books) -> Books:
     execute("INSERT INTO press_author (id) VALUES (1)")
     execute("INSERT INTO press_review (subject_id) VALUES (1), (2)")
     execute("UPDATE shop_book SET author_id = 1")
-    return books
 
 
 @pytest.mark.parametrize(
     ("code", "files"),
     [
-        ("dict(ref=1)", [[ADD_REF, ADD_PAIR]]),
-        (f"{AUTHORS}.update(ref='1')", [[ADD_REF], [ADD_PAIR]]),
-        ("UPDATE press_author SET ref = '1'", [[ADD_REF], [ADD_PAIR]]),
-        ("CREATE TABLE hits (ref integer DEFAULT 0)", [[ADD_REF, ADD_PAIR]]),
+        (
+            "dict(ref=1)",
+            [
+                [
+                    migrations.AddField("book", "ref", char(null=True)),
+                    migrations.AddConstraint(
+                        "book",
+                        UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+                    ),
+                ]
+            ],
+        ),
+        (
+            "apps.get_model('press.Author').objects.update(ref='1')",
+            [
+                [migrations.AddField("book", "ref", char(null=True))],
+                [
+                    migrations.AddConstraint(
+                        "book",
+                        UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+                    )
+                ],
+            ],
+        ),
+        (
+            "UPDATE press_author SET ref = '1'",
+            [
+                [migrations.AddField("book", "ref", char(null=True))],
+                [
+                    migrations.AddConstraint(
+                        "book",
+                        UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+                    )
+                ],
+            ],
+        ),
+        (
+            "CREATE TABLE hits (ref integer DEFAULT 0)",
+            [
+                [
+                    migrations.AddField("book", "ref", char(null=True)),
+                    migrations.AddConstraint(
+                        "book",
+                        UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+                    ),
+                ]
+            ],
+        ),
     ],
 )
 def test_same_word_in_another_app_does_not_postpone_the_constraint(
-    related: Books, code: str, files: list[list[Any]]
+    books: Books, code: str, files: list[list[Any]]
 ) -> None:
+    """The other app's code mentions a "ref", but not the one on Book."""
+    deploy_two_books_with_author_and_reviews(books)
     for operations in files:
-        related.add(*operations)
-    add_to_press(related, code)
+        books.add(*operations)
+    add_pre_deploy_migration_to_press(books, code)
+
     migrate("--pre-deploy")
+
     assert_only_new_duplicates_are_rejected()
 
 
 @pytest.mark.parametrize(
     "code",
     [
-        "apps.get_model('shop.Book').objects.update(ref='1')",
-        f"{AUTHORS}.get().works.update(ref='1')",
-        "for each in apps.get_model('press.Review').objects.all(): "
-        "each.subject.ref = '1'; each.subject.save()",
-        "[each.objects.update(ref='1') for each in apps.get_models() "
-        "if hasattr(each, 'ref')]",
-        "[each.objects.update(ref='1') for app in apps.get_app_configs() "
-        "for each in app.models.values() if hasattr(each, 'ref')]",
-        "UPDATE shop_book SET ref = '1'",
+        pytest.param("apps.get_model('shop.Book').objects.update(ref='1')", id="model"),
+        pytest.param(
+            "apps.get_model('press.Author').objects.get().works.update(ref='1')",
+            id="related-manager",
+        ),
+        pytest.param(
+            "for each in apps.get_model('press.Review').objects.all(): "
+            "each.subject.ref = '1'; each.subject.save()",
+            id="foreign-key",
+        ),
+        pytest.param(
+            "[each.objects.update(ref='1') for each in apps.get_models() "
+            "if hasattr(each, 'ref')]",
+            id="all-models",
+        ),
+        pytest.param(
+            "[each.objects.update(ref='1') for app in apps.get_app_configs() "
+            "for each in app.models.values() if hasattr(each, 'ref')]",
+            id="all-apps",
+        ),
+        pytest.param("UPDATE shop_book SET ref = '1'", id="sql"),
     ],
 )
-def test_fill_by_another_app_postpones_the_constraint(
-    related: Books, code: str
-) -> None:
-    related.add(ADD_REF)
-    related.add(ADD_PAIR)
-    add_to_press(related, code)
+def test_fill_by_another_app_postpones_the_constraint(books: Books, code: str) -> None:
+    deploy_two_books_with_author_and_reviews(books)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(
+        migrations.AddConstraint(
+            "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+        )
+    )
+    add_pre_deploy_migration_to_press(books, code)
+
     migrate("--pre-deploy")
+
+    # Both books have the same ref, so this would fail if the constraint existed.
     execute("UPDATE shop_book SET title = 'a'")
     assert column("ref") == ["1", "1"]
 
 
-def test_fill_of_a_model_that_a_row_names_postpones_the_constraint(
-    related: Books,
+def test_fill_of_a_model_whose_name_is_read_from_the_database_postpones_the_constraint(
+    books: Books,
 ) -> None:
+    deploy_two_books_with_author_and_reviews(books)
     execute("UPDATE press_author SET ref = 'shop.Book'")
-    related.add(ADD_REF)
-    related.add(ADD_PAIR)
-    model = f"apps.get_model({AUTHORS}.get().ref)"
-    add_to_press(related, f"{model}.objects.update(ref='1')")
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(
+        migrations.AddConstraint(
+            "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+        )
+    )
+    model = "apps.get_model(apps.get_model('press.Author').objects.get().ref)"
+    add_pre_deploy_migration_to_press(books, f"{model}.objects.update(ref='1')")
+
     migrate("--pre-deploy")
+
+    # Both books have the same ref, so this would fail if the constraint existed.
     execute("UPDATE shop_book SET title = 'a'")
     assert column("ref") == ["1", "1"]
 
 
-IMPORTED_MODEL = """
+BOOK_AND_ORDER_MODELS_SOURCE = """
 from django.apps.registry import Apps
 from django.db import models
 
@@ -348,13 +538,22 @@ class Order(models.Model):
 """
 
 
-def test_fill_of_an_imported_model_postpones_the_constraint(related: Books) -> None:
-    related.add(ADD_REF)
-    related.add(ADD_PAIR)
-    add_to_press(related, "done = Order().items().update(ref='1')")
-    path = related.project.path("press", "0002_code")
-    path.write_text(IMPORTED_MODEL + path.read_text())
+def test_fill_of_an_imported_model_postpones_the_constraint(books: Books) -> None:
+    """The migration defines real models, and ``Order().items()`` returns all books."""
+    deploy_two_books_with_author_and_reviews(books)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(
+        migrations.AddConstraint(
+            "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+        )
+    )
+    add_pre_deploy_migration_to_press(books, "done = Order().items().update(ref='1')")
+    path = books.project.path("press", "0002_code")
+    path.write_text(BOOK_AND_ORDER_MODELS_SOURCE + path.read_text())
+
     migrate("--pre-deploy")
+
+    # Both books have the same ref, so this would fail if the constraint existed.
     execute("UPDATE shop_book SET title = 'a'")
     assert column("ref") == ["1", "1"]
 
@@ -365,113 +564,190 @@ def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(
 ) -> None:
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
-
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     proxy = migrations.CreateModel("Novel", [], {"proxy": True}, bases=(base,))
     books.project.add(
         "press", "0001_initial", [proxy], dependencies=[("shop", "0001_step")]
     )
     books.add()
-    books.add(ADD_REF)
-    books.add(ADD_PAIR)
-    add_to_press(books, "apps.get_model('press.Novel').objects.update(ref='1')")
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(
+        migrations.AddConstraint(
+            "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+        )
+    )
+    add_pre_deploy_migration_to_press(
+        books, "apps.get_model('press.Novel').objects.update(ref='1')"
+    )
+
     migrate("--pre-deploy")
+
+    # Both books have the same ref, so this would fail if the constraint existed.
     execute("UPDATE shop_book SET title = 'a'")
     assert column("ref") == ["1", "1"]
 
 
 @only_servers
-def test_default_that_sql_sets_postpones_the_constraint(related: Books) -> None:
-    related.add(ADD_REF)
-    related.add(ADD_PAIR)
-    add_to_press(related, "ALTER TABLE shop_book ALTER ref SET DEFAULT '1'")
+def test_default_that_sql_sets_postpones_the_constraint(books: Books) -> None:
+    """The old release's two inserts get the same default, and both still succeed."""
+    deploy_two_books_with_author_and_reviews(books)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(
+        migrations.AddConstraint(
+            "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+        )
+    )
+    add_pre_deploy_migration_to_press(
+        books, "ALTER TABLE shop_book ALTER ref SET DEFAULT '1'"
+    )
+
     migrate("--pre-deploy")
-    execute(OLD_ROW)
-    execute(OLD_ROW)
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+
     assert column("ref") == [None, None, "1", "1"]
 
 
-CREATE_INDEX = "CREATE UNIQUE INDEX one_ref ON shop_book"
-CREATE_PAIR = f"{CREATE_INDEX} (title, ref)"
-BUILD_PAIR = migrations.RunSQL(CREATE_PAIR.replace("INDEX", "INDEX CONCURRENTLY"))
-ATTACH_PAIR = migrations.RunSQL(
-    "ALTER TABLE shop_book ADD CONSTRAINT one_ref UNIQUE USING INDEX one_ref"
+CREATE_UNIQUE_INDEX_CONCURRENTLY = migrations.RunSQL(
+    "CREATE UNIQUE INDEX CONCURRENTLY one_ref ON shop_book (title, ref)"
 )
-CREATE_PARTIAL = migrations.RunSQL(
-    f"{CREATE_INDEX} (title) WHERE ref IS NOT NULL",
-    state_operations=[
-        migrations.AddConstraint(
-            "book", unique("title", condition=Q(ref__isnull=False))
-        )
-    ],
+ADD_CONSTRAINT_USING_INDEX = migrations.RunSQL(
+    "ALTER TABLE shop_book ADD CONSTRAINT one_ref UNIQUE USING INDEX one_ref"
 )
 
 
 @pytest.mark.parametrize(
     "files",
     [
-        [migrations.RunSQL(CREATE_PAIR, "", [ADD_PAIR])],
-        [migrations.RunSQL(CREATE_PAIR)],
-        pytest.param([CREATE_PARTIAL], marks=only_postgresql),
+        [
+            migrations.RunSQL(
+                "CREATE UNIQUE INDEX one_ref ON shop_book (title, ref)",
+                "",
+                [
+                    migrations.AddConstraint(
+                        "book",
+                        UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+                    )
+                ],
+            )
+        ],
+        [migrations.RunSQL("CREATE UNIQUE INDEX one_ref ON shop_book (title, ref)")],
         pytest.param(
             [
-                migrations.SeparateDatabaseAndState(
-                    [BUILD_PAIR, ATTACH_PAIR], [ADD_PAIR]
+                migrations.RunSQL(
+                    "CREATE UNIQUE INDEX one_ref ON shop_book (title) "
+                    "WHERE ref IS NOT NULL",
+                    state_operations=[
+                        migrations.AddConstraint(
+                            "book",
+                            UniqueConstraint(
+                                fields=["title"],
+                                name="one_ref",
+                                condition=Q(ref__isnull=False),
+                            ),
+                        )
+                    ],
                 )
             ],
             marks=only_postgresql,
         ),
         pytest.param(
             [
-                BUILD_PAIR,
-                migrations.SeparateDatabaseAndState([ATTACH_PAIR], [ADD_PAIR]),
+                migrations.SeparateDatabaseAndState(
+                    [CREATE_UNIQUE_INDEX_CONCURRENTLY, ADD_CONSTRAINT_USING_INDEX],
+                    [
+                        migrations.AddConstraint(
+                            "book",
+                            UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+                        )
+                    ],
+                )
+            ],
+            marks=only_postgresql,
+        ),
+        pytest.param(
+            [
+                CREATE_UNIQUE_INDEX_CONCURRENTLY,
+                migrations.SeparateDatabaseAndState(
+                    [ADD_CONSTRAINT_USING_INDEX],
+                    [
+                        migrations.AddConstraint(
+                            "book",
+                            UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+                        )
+                    ],
+                ),
             ],
             marks=only_postgresql,
         ),
     ],
     ids=["described", "undescribed", "partial", "attached", "attached-later"],
 )
-def test_no_advice_postpones_the_sql_of_the_constraint(
+def test_sql_for_a_constraint_on_a_new_field_runs_pre_deploy_without_a_warning(
     books: Books, files: list[Any]
 ) -> None:
+    """Each of ``files`` is one migration's operation."""
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
-
-    books.add(ADD_REF)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
     for operation in files:
         books.add(operation, atomic=False)
-    assert not find_warnings(
-        check_migrations() + migrate("--pre-deploy"), "wrong-stage"
-    )
+
+    output = run("check_migrations") + migrate("--pre-deploy")
+
+    assert not find_warnings(output, "wrong-stage")
     assert_only_new_duplicates_are_rejected()
 
 
 @pytest.mark.parametrize(
     "sql",
     [
-        f"{CREATE_PAIR}; CREATE UNIQUE INDEX b ON shop_book (title) WHERE ref IS NULL",
-        f"{CREATE_PAIR}; ALTER TABLE shop_book ADD EXCLUDE (title WITH =)",
-        f"{CREATE_PAIR}; ALTER TABLE shop_book ADD CHECK (note > 0)",
-        f"{CREATE_PAIR} NULLS NOT DISTINCT",
-        f"{CREATE_INDEX} (title, COALESCE(ref, ''))",
+        (
+            "CREATE UNIQUE INDEX one_ref ON shop_book (title, ref); "
+            "CREATE UNIQUE INDEX b ON shop_book (title) WHERE ref IS NULL"
+        ),
+        (
+            "CREATE UNIQUE INDEX one_ref ON shop_book (title, ref); "
+            "ALTER TABLE shop_book ADD EXCLUDE (title WITH =)"
+        ),
+        (
+            "CREATE UNIQUE INDEX one_ref ON shop_book (title, ref); "
+            "ALTER TABLE shop_book ADD CHECK (note > 0)"
+        ),
+        "CREATE UNIQUE INDEX one_ref ON shop_book (title, ref) NULLS NOT DISTINCT",
+        "CREATE UNIQUE INDEX one_ref ON shop_book (title, COALESCE(ref, ''))",
     ],
     ids=["second-index", "exclusion", "check", "nulls", "expression"],
 )
 def test_sql_that_is_stricter_than_the_state_is_reported(
     books: Books, sql: str
 ) -> None:
+    """The state describes a safe constraint, but the SQL can reject the old release."""
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(
+        migrations.RunSQL(
+            sql,
+            "",
+            [
+                migrations.AddConstraint(
+                    "book", UniqueConstraint(fields=["title", "ref"], name="one_ref")
+                )
+            ],
+        )
+    )
 
-    books.add(ADD_REF)
-    books.add(migrations.RunSQL(sql, "", [ADD_PAIR]))
-    assert find_warnings(check_migrations(), "wrong-stage")
+    assert find_warnings(run("check_migrations"), "wrong-stage")
 
 
 @pytest.mark.parametrize(
     "operations",
     [
-        [ADD_REF, migrations.RunPython(fill_refs)],
+        [
+            migrations.AddField("book", "ref", char(null=True)),
+            migrations.RunPython(set_every_ref_to_1),
+        ],
         [migrations.AddField("book", "ref", char(null=True, db_default="x"))],
     ],
     ids=["filled", "db_default"],
@@ -481,13 +757,21 @@ def test_early_index_on_a_field_with_values_is_reported(
 ) -> None:
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
+    books.add(*operations, stage=Stage.PRE_DEPLOY)
+    books.add(
+        migrations.RunSQL("CREATE UNIQUE INDEX one_ref ON shop_book (title, ref)"),
+        stage=Stage.PRE_DEPLOY,
+    )
 
-    books.add_pre_deploy(*operations)
-    books.add_pre_deploy(migrations.RunSQL(CREATE_PAIR))
-    assert find_warnings(check_migrations(), "wrong-stage")
+    assert find_warnings(run("check_migrations"), "wrong-stage")
 
 
-def generate(books: Books, *steps: dict[str, Any]) -> None:
+def make_migrations_for(books: Books, *steps: dict[str, Any]) -> None:
+    """Run ``makemigrations`` once for each dictionary of changes to the models.
+
+    "Book.ref" sets a field, or removes it if it's ``None``, and "Book" sets Meta
+    options.
+    """
     state = MigrationLoader(None).project_state()
     for step in steps:
         state = develop(books.project, state, step, disable_syzygy=False)
@@ -499,74 +783,163 @@ def has_index_on_title() -> bool:
     return any(each["columns"] == ["title"] for each in found.values())
 
 
-@pytest.mark.parametrize("runs", ["one", "two"])
-@pytest.mark.parametrize("index", ["db_index", "meta"])
+@pytest.mark.parametrize(
+    "old_schema",
+    [
+        pytest.param({"title": char(db_index=True)}, id="db_index"),
+        pytest.param(
+            {"options": {"indexes": [Index(fields=["title"], name="old")]}}, id="meta"
+        ),
+    ],
+)
 @pytest.mark.parametrize(
     "options",
     [
-        {"constraints": [unique("title", "ref")]},
-        {"unique_together": {("ref", "title")}},
+        pytest.param(
+            {
+                "constraints": [
+                    UniqueConstraint(fields=["title", "ref"], name="one_ref")
+                ]
+            },
+            id="constraint",
+        ),
+        pytest.param({"unique_together": {("ref", "title")}}, id="together"),
     ],
-    ids=["constraint", "together"],
 )
-def test_old_release_loses_no_replaced_index_without_a_warning(
-    books: Books, options: dict[str, Any], index: str, runs: str
+def test_replaced_index_is_kept_for_the_old_release(
+    books: Books, options: dict[str, Any], old_schema: dict[str, Any]
 ) -> None:
-    if index == "meta":
-        books.deploy(options={"indexes": [Index(fields=["title"], name="old")]})
-        books.insert(title="a")
-    else:
-        books.deploy(title=char(db_index=True))
-        books.insert(title="a")
+    """One change replaces the index with a constraint on a new field."""
+    books.deploy(**old_schema)
+    books.insert(title="a")
     before = schema()
-    addition = {"Book.ref": OPTIONAL}
-    replacement = {"Book.title": char(), "Book": {"indexes": [], **options}}
-    if runs == "one":
-        generate(books, {**addition, **replacement})
-    else:
-        generate(books, addition, replacement)
-    # The second run can't know that the field is new, and writes one file.
-    assert bool(find_warnings(migrate("--pre-deploy"), "wrong-stage")) == (
-        runs == "two"
+    make_migrations_for(
+        books,
+        {
+            "Book.ref": char(null=True),
+            "Book.title": char(),
+            "Book": {"indexes": [], **options},
+        },
     )
-    assert has_index_on_title() == (runs == "one")
+
+    output = migrate("--pre-deploy")
+
+    assert not find_warnings(output, "wrong-stage")
+    assert has_index_on_title()
     assert_only_new_duplicates_are_rejected()
+
     execute("DELETE FROM shop_book WHERE id > 1")
     migrate()
     books.assert_same_as_django()
     assert not has_index_on_title()
+
     migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert schema() == before
 
 
-def test_index_stays_beside_a_pair_of_old_fields_and_a_longer_field(
+@pytest.mark.parametrize(
+    "old_schema",
+    [
+        pytest.param({"title": char(db_index=True)}, id="db_index"),
+        pytest.param(
+            {"options": {"indexes": [Index(fields=["title"], name="old")]}}, id="meta"
+        ),
+    ],
+)
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param(
+            {
+                "constraints": [
+                    UniqueConstraint(fields=["title", "ref"], name="one_ref")
+                ]
+            },
+            id="constraint",
+        ),
+        pytest.param({"unique_together": {("ref", "title")}}, id="together"),
+    ],
+)
+def test_replaced_index_that_is_removed_early_causes_a_warning(
+    books: Books, options: dict[str, Any], old_schema: dict[str, Any]
+) -> None:
+    """The second ``makemigrations`` can't tell that the field is new.
+
+    It puts the index's removal and the constraint in one file, which runs pre-deploy.
+    """
+    books.deploy(**old_schema)
+    books.insert(title="a")
+    before = schema()
+    make_migrations_for(
+        books,
+        {"Book.ref": char(null=True)},
+        {"Book.title": char(), "Book": {"indexes": [], **options}},
+    )
+
+    output = migrate("--pre-deploy")
+
+    assert find_warnings(output, "wrong-stage")
+    assert not has_index_on_title()
+    assert_only_new_duplicates_are_rejected()
+
+    execute("DELETE FROM shop_book WHERE id > 1")
+    migrate()
+    books.assert_same_as_django()
+    assert not has_index_on_title()
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
+    assert schema() == before
+
+
+def test_replaced_index_is_kept_if_a_later_migration_widens_its_field(
     books: Books,
 ) -> None:
-    books.deploy(title=char(db_index=True), ref=OPTIONAL)
-    options = {"constraints": [unique("title", "ref")]}
-    generate(books, {"Book.title": char(), "Book": options}, {"Book.title": char(200)})
+    """The constraint is on existing fields, so it and the index's removal wait."""
+    books.deploy(title=char(db_index=True), ref=char(null=True))
+    options = {
+        "constraints": [UniqueConstraint(fields=["title", "ref"], name="one_ref")]
+    }
+    make_migrations_for(
+        books, {"Book.title": char(), "Book": options}, {"Book.title": char(200)}
+    )
+
     migrate("--pre-deploy")
     assert has_index_on_title()
     migrate()
+
     books.assert_same_as_django()
 
 
-def test_constraint_holds_beside_a_shorter_field(books: Books) -> None:
+def test_constraint_is_added_pre_deploy_even_if_an_old_field_is_shortened(
+    books: Books,
+) -> None:
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
+    options = {
+        "constraints": [UniqueConstraint(fields=["title", "ref"], name="one_ref")]
+    }
+    make_migrations_for(
+        books, {"Book.title": char(5), "Book.ref": char(null=True), "Book": options}
+    )
 
-    options = {"constraints": [unique("title", "ref")]}
-    generate(books, {"Book.title": char(5), "Book.ref": OPTIONAL, "Book": options})
     migrate("--pre-deploy")
+
     assert_only_new_duplicates_are_rejected()
 
 
 def test_index_gives_way_to_a_constraint_of_the_same_name(books: Books) -> None:
+    """The index has to be removed first, so the warning doesn't suggest moving that."""
     books.deploy(options={"indexes": [Index(fields=["title"], name="one_ref")]})
-    options = {"indexes": [], "constraints": [unique("title", "ref")]}
-    generate(books, {"Book.ref": OPTIONAL}, {"Book": options})
+    options = {
+        "indexes": [],
+        "constraints": [UniqueConstraint(fields=["title", "ref"], name="one_ref")],
+    }
+    make_migrations_for(books, {"Book.ref": char(null=True)}, {"Book": options})
+
     [warning] = find_warnings(migrate("--pre-deploy"), "wrong-stage")
+
     assert "Move this operation" not in warning
     assert_only_new_duplicates_are_rejected()
 
@@ -574,10 +947,16 @@ def test_index_gives_way_to_a_constraint_of_the_same_name(books: Books) -> None:
 @pytest.mark.parametrize(
     "options",
     [
-        {"constraints": [unique("title")]},
+        {"constraints": [UniqueConstraint(fields=["title"], name="one_ref")]},
         {"unique_together": {("title",)}},
         pytest.param(
-            {"constraints": [unique("title", condition=Q(ref="1"))]},
+            {
+                "constraints": [
+                    UniqueConstraint(
+                        fields=["title"], name="one_ref", condition=Q(ref="1")
+                    )
+                ]
+            },
             marks=only_postgresql,
         ),
     ],
@@ -585,43 +964,66 @@ def test_index_gives_way_to_a_constraint_of_the_same_name(books: Books) -> None:
 def test_removal_of_an_index_spares_the_constraint_on_its_column(
     books: Books, options: dict[str, Any]
 ) -> None:
+    """Removing db_index from "title" mustn't also drop its new unique constraint."""
     books.deploy(title=char(db_index=True))
-    generate(books, {"Book.ref": OPTIONAL}, {"Book.title": char(), "Book": options})
+    make_migrations_for(
+        books, {"Book.ref": char(null=True)}, {"Book.title": char(), "Book": options}
+    )
+
     migrate("--pre-deploy")
     migrate()
-    execute(NEW_ROW)
+    execute("INSERT INTO shop_book (title, ref) VALUES ('a', '1')")
     with pytest.raises(IntegrityError):
-        execute(NEW_ROW)
+        execute("INSERT INTO shop_book (title, ref) VALUES ('a', '1')")
 
 
-@pytest.mark.parametrize("is_moved", [True, False])
-def test_early_removal_of_an_index_is_moved_or_accepted_as_advised(
-    books: Books, is_moved: bool
-) -> None:
-    removal = 'm.RemoveIndex("book", "old")'
-    addition = 'm.AlterUniqueTogether("book", {("ref", "title")})'
-    comment = "# syzygy: ignore[wrong-stage]"
+def test_early_removal_of_an_index_is_moved_as_advised(books: Books) -> None:
     books.deploy(options={"indexes": [Index(fields=["title"], name="old")]})
-    books.add(ADD_REF)
-    write(books, 3, f"{removal}, {addition}")
-    for output in (check_migrations(), migrate("--pre-deploy", "--plan")):
+    removal = migrations.RemoveIndex("book", "old")
+    addition = migrations.AlterUniqueTogether("book", {("ref", "title")})
+    books.add(migrations.AddField("book", "ref", char(null=True)))
+    books.add(removal, addition)
+
+    for output in (run("check_migrations"), migrate("--pre-deploy", "--plan")):
         [warning] = find_warnings(output, "wrong-stage")
         assert "its own migration, after this one" in warning
-        assert comment in warning
+        assert "# syzygy: ignore[wrong-stage]" in warning
         assert "will lose an index" in warning.splitlines()[0]
-    if is_moved:
-        write(books, 3, addition)
-        write(books, 4, removal)
-    else:
-        write(books, 3, f"\n{comment}\n{removal}, {addition}")
+
+    books.correct(addition)
+    books.add(removal)
     assert not find_warnings(migrate("--pre-deploy"))
-    assert has_index_on_title() == is_moved
+    assert has_index_on_title()
     assert_only_new_duplicates_are_rejected()
 
 
-PARTIAL_ON_TITLE: dict[str, Any] = {
-    "Book.ref": OPTIONAL,
-    "Book": {"constraints": [unique("title", condition=Q(ref="1"))]},
+def test_early_removal_of_an_index_is_accepted_as_advised(books: Books) -> None:
+    books.deploy(options={"indexes": [Index(fields=["title"], name="old")]})
+    field = "models.CharField(max_length=20, null=True)"
+    removal = 'migrations.RemoveIndex("book", "old")'
+    addition = 'migrations.AlterUniqueTogether("book", {("ref", "title")})'
+    write(books, 2, f'migrations.AddField("book", "ref", {field})')
+    write(books, 3, f"{removal}, {addition}")
+
+    for output in (run("check_migrations"), migrate("--pre-deploy", "--plan")):
+        [warning] = find_warnings(output, "wrong-stage")
+        assert "its own migration, after this one" in warning
+        assert "# syzygy: ignore[wrong-stage]" in warning
+        assert "will lose an index" in warning.splitlines()[0]
+
+    write(books, 3, f"\n# syzygy: ignore[wrong-stage]\n{removal}, {addition}")
+    assert not find_warnings(migrate("--pre-deploy"))
+    assert not has_index_on_title()
+    assert_only_new_duplicates_are_rejected()
+
+
+ADD_REF_AND_UNIQUE_TITLE_WHERE_REF_IS_1: dict[str, Any] = {
+    "Book.ref": char(null=True),
+    "Book": {
+        "constraints": [
+            UniqueConstraint(fields=["title"], name="one_ref", condition=Q(ref="1"))
+        ]
+    },
 }
 
 
@@ -629,20 +1031,32 @@ PARTIAL_ON_TITLE: dict[str, Any] = {
 @pytest.mark.parametrize(
     "steps",
     [
-        [{"Book.title": char(), "Book.note": None, **PARTIAL_ON_TITLE}],
-        [{"Book.title": char(5, db_index=True)}, PARTIAL_ON_TITLE],
+        [
+            {
+                "Book.title": char(),
+                "Book.note": None,
+                **ADD_REF_AND_UNIQUE_TITLE_WHERE_REF_IS_1,
+            }
+        ],
+        [
+            {"Book.title": char(5, db_index=True)},
+            ADD_REF_AND_UNIQUE_TITLE_WHERE_REF_IS_1,
+        ],
     ],
     ids=["one-run", "index-stays"],
 )
 def test_early_partial_constraint_outlasts_the_index_of_its_column(
     books: Books, steps: list[dict[str, Any]]
 ) -> None:
+    """The constraint holds after both stages, even though "title" is altered too."""
     books.deploy(title=char(db_index=True), note=IntegerField(null=True))
-    generate(books, *steps)
+    make_migrations_for(books, *steps)
+
     for arguments in ["--pre-deploy"], []:
         migrate(*arguments)
         assert_only_new_duplicates_are_rejected()
         execute("DELETE FROM shop_book")
+
     books.assert_same_as_django()
 
 
@@ -651,9 +1065,15 @@ def test_early_partial_constraint_outlasts_the_index_of_its_column(
 def test_partial_constraint_waits_for_a_postponed_removal_as_advised(
     books: Books, more: dict[str, Any]
 ) -> None:
+    """The postponed removal of db_index would drop the constraint, so it goes first."""
     books.deploy(title=char(db_index=True), note=IntegerField(null=True))
-    generate(books, {"Book.title": char(), **more}, PARTIAL_ON_TITLE)
-    assert "in an earlier release" in refusal()
+    make_migrations_for(
+        books, {"Book.title": char(), **more}, ADD_REF_AND_UNIQUE_TITLE_WHERE_REF_IS_1
+    )
+
+    assert "in an earlier release" in run("migrate", "--pre-deploy", status=1)
+    assert applied() == ["0001"]
+
     migrate("shop", "0002")
     migrate("--pre-deploy")
     migrate()
@@ -668,12 +1088,23 @@ def test_partial_constraint_waits_for_a_postponed_removal_as_advised(
 def test_only_a_constraint_on_the_plain_column_takes_its_index_away(
     books: Books, key: Any, keeps_index: bool
 ) -> None:
+    """Django drops a constraint on the plain column along with db_index.
+
+    So the index is removed early, with a warning, unless the constraint is on an
+    expression.
+    """
     books.deploy(title=char(db_index=True))
     constraint = UniqueConstraint(key, name="one_ref", condition=Q(ref="1"))
     options = {"constraints": [constraint]}
-    generate(books, {"Book.title": char(), "Book.ref": OPTIONAL, "Book": options})
-    assert bool(find_warnings(migrate("--pre-deploy"), "wrong-stage")) != keeps_index
+    make_migrations_for(
+        books, {"Book.title": char(), "Book.ref": char(null=True), "Book": options}
+    )
+
+    warnings = find_warnings(migrate("--pre-deploy"), "wrong-stage")
+
+    assert bool(warnings) != keeps_index
     assert has_index_on_title()
+
     migrate()
     books.assert_same_as_django()
     assert_only_new_duplicates_are_rejected()
@@ -681,14 +1112,26 @@ def test_only_a_constraint_on_the_plain_column_takes_its_index_away(
 
 @only_postgresql
 def test_late_removal_of_an_index_holds_back_no_other_constraint(books: Books) -> None:
+    """ "title" loses its index and becomes NOT NULL after the rollout.
+
+    The partial constraint on it has to wait, but the one on both fields doesn't.
+    """
     books.deploy(title=char(db_index=True, null=True))
     partial = UniqueConstraint(fields=["title"], condition=Q(ref="2"), name="partial")
-    options = {"constraints": [partial, unique("title", "ref")]}
-    generate(
-        books, {"Book.title": char(default=""), "Book.ref": OPTIONAL, "Book": options}
+    options = {
+        "constraints": [
+            partial,
+            UniqueConstraint(fields=["title", "ref"], name="one_ref"),
+        ]
+    }
+    make_migrations_for(
+        books,
+        {"Book.title": char(default=""), "Book.ref": char(null=True), "Book": options},
     )
+
     migrate("--pre-deploy")
     assert_only_new_duplicates_are_rejected()
     execute("DELETE FROM shop_book")
     migrate()
+
     books.assert_same_as_django()
