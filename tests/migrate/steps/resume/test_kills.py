@@ -1,8 +1,8 @@
-"""On MySQL, typical migrations are killed before and after each of their statements.
+"""Kill typical migrations on MySQL before and after each of their statements.
 
-The next command finishes by itself, or asks, and is then told the truth. Either way,
-the schema and the rows are those of an undisturbed run. With ``-rP``, pytest shows the
-counts.
+The next command either finishes the migration or asks for ``--resume-at``, and is given
+the right place. Either way, the schema and rows must match an uninterrupted run. Pass
+``-rP`` to pytest to see how often each of these happened.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ from tests.support.sql import execute, query
 
 pytestmark = only_mysql
 
-KEY = ("id", BigAutoField(primary_key=True))
-INITIAL = [
-    migrations.CreateModel("Shelf", [KEY, ("name", char())]),
+ID_FIELD = ("id", BigAutoField(primary_key=True))
+CREATE_SHELF_AND_BOOK = [
+    migrations.CreateModel("Shelf", [ID_FIELD, ("name", char())]),
     migrations.CreateModel(
         "Book",
         [
-            KEY,
+            ID_FIELD,
             ("title", char()),
             ("n", IntegerField(null=True)),
             ("shelf", refer("shop.Shelf")),
@@ -60,12 +60,9 @@ INSERTS = [
     "INSERT INTO shop_shelf (name) VALUES ('top')",
     "INSERT INTO shop_book (title, n, shelf_id) VALUES ('a', 1, 1), ('b', NULL, 1)",
 ]
-PLAIN: list[list[str]] = [[]]
+PLAIN_MIGRATE: list[list[str]] = [[]]
 BOTH_STAGES = [["--pre-deploy"], []]
-ADD_M = migrations.AddField("Book", "m", IntegerField(null=True))
-REMOVE_N = migrations.RemoveField("Book", "n")
-CONVERT = ConvertFields("Book", {"m": F("n") * 100}, {"n": F("m") / 100})
-MULTIPLY = "UPDATE shop_book SET n = n * 10"
+MULTIPLY_SQL = "UPDATE shop_book SET n = n * 10"
 
 
 def multiply(apps: Any, editor: Any) -> None:
@@ -74,9 +71,11 @@ def multiply(apps: Any, editor: Any) -> None:
 
 @dataclass(frozen=True)
 class KillScenario:
+    """A migration's operations, and the arguments of each ``migrate`` to run."""
+
     operations: list[Any]
     commands: list[list[str]]
-    # Whether it has code of the project, so that some kills end in a refusal.
+    # Whether it has custom code, so that some kills make the next command ask.
     may_ask: bool = False
 
 
@@ -85,12 +84,12 @@ SCENARIOS = {
         [
             migrations.CreateModel(
                 "Tag",
-                [KEY, ("name", char(unique=True)), ("shelf", refer("shop.Shelf"))],
+                [ID_FIELD, ("name", char(unique=True)), ("shelf", refer("shop.Shelf"))],
                 {"indexes": [Index(fields=["shelf", "name"], name="by_shelf")]},
             ),
             migrations.AddField("Book", "tags", ManyToManyField("shop.Tag")),
         ],
-        PLAIN,
+        PLAIN_MIGRATE,
     ),
     "new fields": KillScenario(
         [
@@ -108,7 +107,7 @@ SCENARIOS = {
             migrations.AlterField("Book", "n", IntegerField(default=7)),
             migrations.AlterField("Book", "title", char(90, db_index=True)),
         ],
-        PLAIN,
+        PLAIN_MIGRATE,
     ),
     "constraints": KillScenario(
         [
@@ -120,12 +119,12 @@ SCENARIOS = {
             migrations.AlterUniqueTogether("Book", set()),
             migrations.RemoveConstraint("Book", "c"),
         ],
-        PLAIN,
+        PLAIN_MIGRATE,
     ),
     "removals": KillScenario(
         [
             migrations.RemoveField("Book", "shelf"),
-            REMOVE_N,
+            migrations.RemoveField("Book", "n"),
             migrations.DeleteModel("Shelf"),
         ],
         BOTH_STAGES,
@@ -138,29 +137,58 @@ SCENARIOS = {
         ],
         [[], ["shop", "0001"]],
     ),
-    "backfill": KillScenario([ADD_M, Backfill("Book", "m", F("n")), REMOVE_N], PLAIN),
-    "conversion": KillScenario([ADD_M, CONVERT, REMOVE_N], BOTH_STAGES),
-    "plain conversion": KillScenario(
-        [ADD_M, CONVERT, REMOVE_N], [[], ["shop", "0001"]]
+    "backfill": KillScenario(
+        [
+            migrations.AddField("Book", "m", IntegerField(null=True)),
+            Backfill("Book", "m", F("n")),
+            migrations.RemoveField("Book", "n"),
+        ],
+        PLAIN_MIGRATE,
     ),
-    "data migration": KillScenario([migrations.RunPython(multiply)], PLAIN),
+    "conversion": KillScenario(
+        [
+            migrations.AddField("Book", "m", IntegerField(null=True)),
+            ConvertFields("Book", {"m": F("n") * 100}, {"n": F("m") / 100}),
+            migrations.RemoveField("Book", "n"),
+        ],
+        BOTH_STAGES,
+    ),
+    "plain conversion": KillScenario(
+        [
+            migrations.AddField("Book", "m", IntegerField(null=True)),
+            ConvertFields("Book", {"m": F("n") * 100}, {"n": F("m") / 100}),
+            migrations.RemoveField("Book", "n"),
+        ],
+        [[], ["shop", "0001"]],
+    ),
+    "data migration": KillScenario([migrations.RunPython(multiply)], PLAIN_MIGRATE),
     "python": KillScenario(
         [
-            ADD_M,
+            migrations.AddField("Book", "m", IntegerField(null=True)),
             migrations.RunPython(multiply),
             migrations.AddField("Book", "a", char(default="x")),
         ],
-        PLAIN,
+        PLAIN_MIGRATE,
         may_ask=True,
     ),
-    "sql": KillScenario([migrations.RunSQL(MULTIPLY), ADD_M], PLAIN, may_ask=True),
+    "sql": KillScenario(
+        [
+            migrations.RunSQL(MULTIPLY_SQL),
+            migrations.AddField("Book", "m", IntegerField(null=True)),
+        ],
+        PLAIN_MIGRATE,
+        may_ask=True,
+    ),
 }
-# Those that have other steps or other algorithms on a large table.
-ONLINE = ["new fields", "altered fields", "constraints"]
+# The scenarios that use different steps or algorithms on a large table.
+LARGE_TABLE_SCENARIOS = ["new fields", "altered fields", "constraints"]
 
 
 class Killer:
-    """An execute wrapper. After the kill, no statement reaches the server."""
+    """An execute wrapper that simulates a kill just before or after the Nth change.
+
+    No statements reach the server after that.
+    """
 
     def __init__(self, moment: int) -> None:
         self.moments_left = moment
@@ -171,7 +199,7 @@ class Killer:
         self.pass_moments(1 if is_change else 0)
         result = run(sql, *arguments)
         self.sent.append(sql)
-        # After an update of the journal is before the next change.
+        # Dying after a journal update is the same as dying before the next change.
         is_journal = re.match(r"[A-Z ]+ `syzygy_", sql)
         self.pass_moments(1 if is_change and not is_journal else 0)
         return result
@@ -182,7 +210,7 @@ class Killer:
             raise Killed
 
 
-def start_again() -> None:
+def reset_to_first_migration_with_rows() -> None:
     empty_database("default")
     migrate("shop", "0001")
     for statement in INSERTS:
@@ -190,15 +218,19 @@ def start_again() -> None:
 
 
 def describe_database() -> list[object]:
-    """Return the schema, the rows except for random values, and what is on record."""
+    """Return the schema, the rows (without random values) and the journal's entries."""
     tables = connection.introspection.table_names()
     rows = [query(f"SELECT * FROM {table}") for table in tables if "shop_" in table]
     entries = query("SELECT kind FROM syzygy_temporary_change ORDER BY kind")
     return [snapshot(), re.sub(r"'[0-9a-f-]{32,36}'", "token", repr(rows)), entries]
 
 
-def run_with_killer(commands: list[list[str]], killer: Killer) -> str | None:
-    """Run commands, and repeat the one that is killed. Return how that has ended."""
+def run_and_recover_from_kill(commands: list[list[str]], killer: Killer) -> str | None:
+    """Run the commands, repeating the one that's killed.
+
+    Return "finished" if it resumed by itself, "asked" if it needed ``--resume-at``, or
+    ``None`` if nothing was killed.
+    """
     outcome = None
     for arguments in commands:
         if outcome:
@@ -221,7 +253,7 @@ def finish(arguments: list[str], killer: Killer) -> str:
     else:
         return "finished"
     place = refusal.next_place
-    if place == "1" and MULTIPLY in killer.sent:
+    if place == "1" and MULTIPLY_SQL in killer.sent:
         place = "2"
     migrate(*arguments, *refusal.resume_at(place))
     return "asked"
@@ -229,30 +261,38 @@ def finish(arguments: list[str], killer: Killer) -> str:
 
 @pytest.mark.parametrize(
     ("name", "size"),
-    [(name, "small") for name in SCENARIOS] + [(name, "large") for name in ONLINE],
+    [(name, "small") for name in SCENARIOS]
+    + [(name, "large") for name in LARGE_TABLE_SCENARIOS],
 )
-def test_killed_migration_ends_as_an_undisturbed_one(
+def test_killed_migration_has_the_same_result_as_an_uninterrupted_one(
     books: Books, name: str, size: str
 ) -> None:
+    """Kill ``migrate`` at each possible moment in turn, and then run it again.
+
+    Each scenario is a typical migration, such as new fields or a backfill. Only those
+    with custom code may need ``--resume-at``.
+    """
     scenario = SCENARIOS[name]
-    books.add(*INITIAL)
+    books.add(*CREATE_SHELF_AND_BOOK)
     books.add(*scenario.operations, atomic=name != "backfill")
     if size == "large":
         books.count_as_large()
-    start_again()
+
+    reset_to_first_migration_with_rows()
     for arguments in scenario.commands:
         migrate(*arguments)
     expected = describe_database()
 
     outcomes: Counter[str] = Counter()
     while True:
-        start_again()
+        reset_to_first_migration_with_rows()
         killer = Killer(moment=outcomes.total())
-        outcome = run_with_killer(scenario.commands, killer)
+        outcome = run_and_recover_from_kill(scenario.commands, killer)
         assert describe_database() == expected, killer.sent[-1]
-        if outcome is None:
+        if outcome is None:  # The commands finished before that moment came.
             break
         outcomes[outcome] += 1
+
     summary = f"{name}: {outcomes['finished']} finished, {outcomes['asked']} asked"
     print(summary)  # noqa: T201
     assert outcomes["finished"]

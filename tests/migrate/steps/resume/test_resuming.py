@@ -1,4 +1,11 @@
-"""On MySQL, a migration stops halfway. It continues on proof, or where it is told."""
+"""Resume a migration that was interrupted halfway on MySQL, which can't roll back DDL.
+
+``migrate`` resumes by itself if it can prove that doing so is safe. Otherwise, it lists
+what has run and asks for ``--resume-at``.
+
+The book that these tests insert is its own sequel. It has an explicit ID because MySQL
+9.6 rejects a row that refers to its own generated key.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +19,7 @@ from typing import Any
 import pytest
 from django.core.management import CommandError
 from django.core.signing import Signer
-from django.db import OperationalError, connection, migrations
+from django.db import connection, migrations
 from django.db.migrations.operations.base import Operation
 from django.db.models import (
     BigAutoField,
@@ -24,449 +31,763 @@ from django.db.models import (
     UUIDField,
 )
 
+from syzygy import Stage
 from syzygy.operations import Backfill
 from tests.support.books import Books, rename_by_conversion
-from tests.support.commands import migrate
+from tests.support.commands import migrate, run
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char, refer
-from tests.support.interference import before, client
+from tests.support.interference import before, cancel, client
 from tests.support.marks import only_mysql
 from tests.support.planned import read_plan
 from tests.support.resuming import ResumeRefusal
-from tests.support.rollbacks import old_release
+from tests.support.rollbacks import old_release, without
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query
 
 pytestmark = only_mysql
 
-ENTRIES = "syzygy_temporary_change"
-UNFINISHED = "kind = 'unfinished statement'"
-UPDATE = "UPDATE shop_book SET title = concat(title, '+')"
-FAIL = "INSERT INTO missing VALUES (1)"
-FAILING = migrations.RunSQL(FAIL, migrations.RunSQL.noop)
-ADD_A = migrations.AddField("Book", "a", char(10, default="x"))
-ADD_B = migrations.AddField("Book", "b", char(10, null=True))
-UNIQUE = migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u"))
-INDEX = migrations.AddIndex("Book", Index(fields=["title", "id"], name="i"))
-DUPLICATE = "INSERT INTO shop_book (id, title, sequel) VALUES (2, 'a', 1)"
-ADD_X = "ALTER TABLE shop_book ADD x integer"
 
+def make_foreign_key_nullable() -> Operation:
+    """Return an operation that takes three statements.
 
-@pytest.fixture(autouse=True)
-def _deployed(books: Books) -> None:
-    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
-    # MySQL 9.6 rejects a row that refers to its own generated key.
-    books.execute_in_both(
-        "INSERT INTO shop_book (id, title, sequel) VALUES (1, 'a', 1)"
-    )
-
-
-def allow_null(**options: Any) -> Operation:
-    """Django drops the foreign key, alters the column, and adds the key again."""
-    field = refer("shop.Book", null=True, db_column="sequel", **options)
+    Django drops the foreign key, modifies the column, and adds the key again.
+    """
+    field = refer("shop.Book", null=True, db_column="sequel")
     return migrations.AlterField("Book", "sequel", field)
 
 
-def create_link(length: int, indexed: str, condition: Q | None = None) -> Operation:
-    """Return an operation whose second statement fails for a long indexed field."""
+def create_link_model_with_index(url_length: int = 200) -> Operation:
+    """Return an operation that runs CREATE TABLE and then CREATE INDEX "by_field".
+
+    The second statement fails if the URL is too long to index.
+    """
     fields = [
         ("id", BigAutoField(primary_key=True)),
         ("kind", char(10)),
-        ("url", char(length)),
+        ("url", char(url_length)),
     ]
-    index = Index(fields=["id", indexed], name="by_field", condition=condition)
+    index = Index(fields=["id", "url"], name="by_field")
     return migrations.CreateModel("Link", fields, {"indexes": [index]})
 
 
-def fail_to_migrate(*arguments: str) -> str:
-    with pytest.raises(CommandError) as caught:
-        migrate(*arguments)
-    return str(caught.value)
-
-
-def cancel_at(statement: str, *arguments: str) -> None:
-    def cancel() -> None:
-        raise OperationalError(1317, "Query execution was interrupted")
-
-    with before(statement, cancel):
-        fail_to_migrate(*arguments)
-
-
-def interrupt_at(statement: str, *arguments: str, has_run: bool = False) -> None:
+@contextmanager
+def ctrl_c_at(statement: str, *, has_run: bool = False) -> Iterator[None]:
     """Press Ctrl+C during a statement. As after a kill, nothing more is recorded."""
 
-    def interrupt(run: Any, sql: str, *rest: Any) -> Any:
+    def interrupt(send: Any, sql: str, *rest: Any) -> Any:
         if not re.match(statement, sql):
-            return run(sql, *rest)
+            return send(sql, *rest)
         if has_run:
-            run(sql, *rest)
+            send(sql, *rest)
         raise KeyboardInterrupt
 
     with connection.execute_wrapper(interrupt), pytest.raises(KeyboardInterrupt):
-        migrate(*arguments)
+        yield
 
 
-def reject(*arguments: str) -> str:
-    """Return the message of a command that fails before any change."""
+@contextmanager
+def assert_no_changes() -> Iterator[None]:
+    """Assert that the block doesn't change the schema, titles or applied migrations."""
     state = schema(), column("title"), applied()
-    message = fail_to_migrate(*arguments)
+    yield
     assert (schema(), column("title"), applied()) == state
-    return message
 
 
-def refuse_to_resume(*arguments: str) -> ResumeRefusal:
-    """Return the refusal to resume a migration."""
-    return ResumeRefusal(reject(*arguments))
+def find_suggested_arguments(message: str) -> list[str]:
+    """Return the arguments that an error tells the user to pass to ``migrate``."""
+    [arguments] = re.findall(r'the arguments "(.*?)"', message)
+    return list(arguments.split())
 
 
-def read_entry() -> Any:
-    [(definition,)] = query(f"SELECT definition FROM {ENTRIES} WHERE {UNFINISHED}")
+def read_saved_progress() -> Any:
+    """Return the journal entry that says how far the interrupted step got."""
+    [(definition,)] = query(
+        "SELECT definition FROM syzygy_temporary_change "
+        "WHERE kind = 'unfinished statement'"
+    )
     return json.loads(definition)
 
 
-def write_entry(definition: object) -> None:
+def overwrite_saved_progress(definition: object) -> None:
     with connection.cursor() as cursor:
-        sql = f"UPDATE {ENTRIES} SET definition = %s WHERE {UNFINISHED}"
+        sql = (
+            "UPDATE syzygy_temporary_change SET definition = %s "
+            "WHERE kind = 'unfinished statement'"
+        )
         cursor.execute(sql, [json.dumps(definition)])
 
 
 @contextmanager
-def replaying_entry() -> Iterator[None]:
-    """Copy the entry, and put the copy into the journal after the block."""
-    [row] = query(f"SELECT * FROM {ENTRIES} WHERE {UNFINISHED}")
+def restoring_saved_progress_afterward() -> Iterator[None]:
+    """Copy the interrupted step's journal entry, and reinsert it after the block."""
+    [row] = query(
+        "SELECT * FROM syzygy_temporary_change WHERE kind = 'unfinished statement'"
+    )
     yield
     with connection.cursor() as cursor:
-        cursor.execute(f"INSERT INTO {ENTRIES} VALUES %s", [row])
+        cursor.execute("INSERT INTO syzygy_temporary_change VALUES %s", [row])
 
 
-def add_earlier_migration(books: Books) -> None:
+def add_title_update_before_0002(books: Books) -> None:
     """Write a migration that changes rows, and runs before the interrupted one."""
     books.project.add(
         "shop",
         "0001_other",
-        [migrations.RunSQL(UPDATE)],
+        [migrations.RunSQL("UPDATE shop_book SET title = concat(title, '+')")],
         dependencies=[("shop", "0001_step")],
         run_before=[("shop", "0002_step")],
     )
 
 
-def fail_on_duplicate(books: Books, *operations: Operation, **attributes: Any) -> None:
-    """Run operations and a unique constraint, which fails. Then correct the rows."""
-    books.add(*operations, UNIQUE, **attributes)
-    execute(DUPLICATE)
-    assert "Duplicate" in fail_to_migrate()
+@contextmanager
+def temporary_duplicate_title() -> Iterator[None]:
+    """Insert a second book titled "a", and delete it after the block."""
+    execute("INSERT INTO shop_book (id, title, sequel) VALUES (2, 'a', 1)")
+    yield
     execute("DELETE FROM shop_book WHERE id = 2")
 
 
-def assert_finished(books: Books) -> None:
+def assert_same_as_django_with_no_saved_progress(books: Books) -> None:
     books.assert_same_as_django()
-    assert not query(f"SELECT kind FROM {ENTRIES}")
+    assert not query("SELECT kind FROM syzygy_temporary_change")
 
 
-# What continues by itself.
+# Migrations that resume automatically
 
 
-def test_corrected_rows(books: Books) -> None:
-    fail_on_duplicate(books, ADD_A, INDEX)
+def test_migration_resumes_at_the_failed_operation_once_the_rows_are_fixed(
+    books: Books,
+) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "a", char(10, default="x")),
+        migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
     planned = [sql for step in read_plan() for sql in step["sql"]]
+    output = migrate()
+
     assert planned == ["ALTER TABLE `shop_book` ADD CONSTRAINT `u` UNIQUE (`title`)"]
-    assert "Resuming at operation 3." in migrate()
-    assert_finished(books)
+    assert "Resuming at operation 3." in output
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 @pytest.mark.parametrize(
-    "corrected", [[], [ADD_B, UNIQUE], [migrations.RunSQL(UPDATE)]]
+    "corrected",
+    [
+        pytest.param([], id="removed"),
+        pytest.param(
+            [
+                migrations.AddField("Book", "b", char(10, null=True)),
+                migrations.AddConstraint(
+                    "Book", UniqueConstraint(fields=["title"], name="u")
+                ),
+            ],
+            id="other-operations",
+        ),
+        pytest.param(
+            [migrations.RunSQL("UPDATE shop_book SET title = concat(title, '+')")],
+            id="data-migration",
+        ),
+    ],
 )
-def test_correction_of_what_has_not_run(books: Books, corrected: list[Any]) -> None:
-    books.add(ADD_A, FAILING, migrations.AddField("Book", "c", char(default="")))
-    fail_to_migrate("--pre-deploy")
-    books.correct(ADD_A, *corrected, stage="pre_deploy")
+def test_operations_that_have_not_run_can_be_replaced(
+    books: Books, corrected: list[Any]
+) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    add_a = migrations.AddField("Book", "a", char(10, default="x"))
+    books.add(
+        add_a,
+        migrations.RunSQL("INSERT INTO missing VALUES (1)", migrations.RunSQL.noop),
+        migrations.AddField("Book", "c", char(default="")),
+    )
+    run("migrate", "--pre-deploy", status=1)
+
+    books.correct(add_a, *corrected, stage=Stage.PRE_DEPLOY)
     migrate("--pre-deploy")
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_lock_timeout(books: Books, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migration_resumes_after_a_lock_timeout(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new table is created, but an open transaction blocks the AddField."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
-    books.add(create_link(200, "url"), ADD_B)
+    books.add(
+        create_link_model_with_index(),
+        migrations.AddField("Book", "b", char(10, null=True)),
+    )
     with client("BEGIN", "SELECT title FROM shop_book"):
-        assert "Gave up waiting" in fail_to_migrate()
+        assert "Gave up waiting" in run("migrate", status=1)
+
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_migration_that_was_reverted_by_hand_starts_again(books: Books) -> None:
-    fail_on_duplicate(books, ADD_B, INDEX, create_link(200, "url"))
+def test_migration_that_was_reversed_by_hand_starts_over(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+        create_link_model_with_index(),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
     execute("ALTER TABLE shop_book DROP b, DROP INDEX i; DROP TABLE shop_link")
-    books.correct(ADD_A, UNIQUE)
+    books.correct(
+        migrations.AddField("Book", "a", char(10, default="x")),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
     assert "Resuming at operation 1." in migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 @pytest.mark.parametrize(
-    ("first", "second"), [([], ["--pre-deploy"]), (["--pre-deploy"], [])]
+    ("interrupted_arguments", "resuming_arguments"),
+    [([], ["--pre-deploy"]), (["--pre-deploy"], [])],
 )
-def test_other_stage_continues(
-    books: Books, first: list[str], second: list[str]
+def test_either_stage_resumes_what_the_other_one_started(
+    books: Books, interrupted_arguments: list[str], resuming_arguments: list[str]
 ) -> None:
-    books.add(ADD_A, INDEX)
-    cancel_at("CREATE INDEX", *first)
-    migrate(*second)
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "a", char(10, default="x")),
+        migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+    )
+    with before("CREATE INDEX", cancel):
+        run("migrate", *interrupted_arguments, status=1)
+
+    migrate(*resuming_arguments)
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_other_tables_may_change(books: Books) -> None:
-    fail_on_duplicate(books, create_link(200, "url"))
-    execute(ADD_X)
+def test_change_to_another_table_does_not_prevent_resuming(books: Books) -> None:
+    """Only CreateModel has run, so shop_book may be altered by hand."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        create_link_model_with_index(),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
+    execute("ALTER TABLE shop_book ADD x integer")
     migrate()
     assert applied() == ["0001", "0002"]
 
 
 def test_nulls_that_were_written_meanwhile_are_filled(books: Books) -> None:
-    books.add(ADD_B)
+    """Django fills in NULLs just before MODIFY, so that has to be done again."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(migrations.AddField("Book", "b", char(10, null=True)))
     books.add(migrations.AlterField("Book", "b", char(10, default="x")))
-    cancel_at("ALTER TABLE .shop_book. MODIFY")
+    with before("ALTER TABLE `shop_book` MODIFY", cancel):
+        run("migrate", status=1)
+
     execute("UPDATE shop_book SET b = NULL")
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_migration_may_revert_its_own_changes(books: Books) -> None:
+def test_migration_that_reverses_its_own_changes_does_not_start_over(
+    books: Books,
+) -> None:
+    """After the first four operations, the table looks as if none of them had run."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
     renames = [
         migrations.AlterModelTable("Book", "other"),
         migrations.AlterModelTable("Book", None),
     ]
-    fail_on_duplicate(books, INDEX, migrations.RemoveIndex("Book", "i"), *renames)
+    books.add(
+        migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+        migrations.RemoveIndex("Book", "i"),
+        *renames,
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
     assert "Resuming at operation 5." in migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_fake_deletes_the_entry(books: Books) -> None:
-    fail_on_duplicate(books, migrations.RunSQL(UPDATE.replace("'+'", "''")))
+def test_fake_deletes_the_saved_progress(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET title = concat(title, '')"),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
     execute("ALTER TABLE shop_book ADD CONSTRAINT u UNIQUE (title)")
     migrate("--fake")
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 def test_fake_initial_does_not_skip_half_of_a_migration(books: Books) -> None:
-    books.add(create_link(200, "url"), initial=True)
-    cancel_at("CREATE INDEX")
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(create_link_model_with_index(), initial=True)
+    with before("CREATE INDEX", cancel):
+        run("migrate", status=1)
+
     migrate("--fake-initial")
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_stored_statement_takes_no_long_lock(books: Books, settings: Any) -> None:
-    books.add(allow_null())
-    cancel_at("ALTER TABLE .shop_book. ADD CONSTRAINT")
+def test_resumed_statement_is_subject_to_the_long_lock_limit(
+    books: Books, settings: Any
+) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(make_foreign_key_nullable())
+    with before("ALTER TABLE `shop_book` ADD CONSTRAINT", cancel):
+        run("migrate", status=1)
+
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
-    assert "--allow-long-locks" in reject()
+
+    with assert_no_changes(), pytest.raises(CommandError, match="--allow-long-locks"):
+        migrate()
     migrate("--allow-long-locks")
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 def test_another_process_recognizes_the_operations(books: Books) -> None:
+    """Sets are ordered differently in each process, which mustn't look like an edit."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
     known = CheckConstraint(condition=Q(title__in={"a", "b", "c"}), name="known")
     books.add(
         migrations.AddField("Book", "token", UUIDField(default=uuid.uuid4, null=True)),
         migrations.AddConstraint("Book", known),
         migrations.AlterUniqueTogether("Book", {("title", "id"), ("token", "id")}),
         migrations.RunPython(migrations.RunPython.noop),
-        FAILING,
-        stage="pre_deploy",
+        migrations.RunSQL("INSERT INTO missing VALUES (1)", migrations.RunSQL.noop),
+        stage=Stage.PRE_DEPLOY,
     )
+
     assert books.project.run("migrate", PYTHONHASHSEED="1").returncode == 1
     execute("CREATE TABLE missing (n integer)")
     done = books.project.run("migrate", PYTHONHASHSEED="2")
+
     assert done.returncode == 0, done.stderr
 
 
-# Edited files.
+# Edited files
 
 
 @pytest.mark.parametrize(
     "edited",
     [
-        [migrations.AddField("Book", "a", char(20, default="x")), ADD_B],
-        [ADD_B, ADD_A],
-        [ADD_B],
-        [migrations.RunSQL(UPDATE), ADD_A, ADD_B],
+        [
+            migrations.AddField("Book", "a", char(20, default="x")),
+            migrations.AddField("Book", "b", char(10, null=True)),
+        ],
+        [
+            migrations.AddField("Book", "b", char(10, null=True)),
+            migrations.AddField("Book", "a", char(10, default="x")),
+        ],
+        [migrations.AddField("Book", "b", char(10, null=True))],
+        [
+            migrations.RunSQL("UPDATE shop_book SET title = concat(title, '+')"),
+            migrations.AddField("Book", "a", char(10, default="x")),
+            migrations.AddField("Book", "b", char(10, null=True)),
+        ],
     ],
     ids=["edited", "reordered", "removed", "inserted"],
 )
 def test_edit_of_what_has_run_is_refused(books: Books, edited: list[Any]) -> None:
-    books.add(ADD_A, ADD_B, FAILING)
-    fail_to_migrate("--pre-deploy")
+    """Both AddFields run before the SQL fails, and then the file is edited.
+
+    The refusal comes before any other migration runs.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "a", char(10, default="x")),
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.RunSQL("INSERT INTO missing VALUES (1)", migrations.RunSQL.noop),
+    )
+    run("migrate", "--pre-deploy", status=1)
+
     books.correct(*edited)
-    add_earlier_migration(books)
-    refusal = refuse_to_resume("--pre-deploy")
+    add_title_update_before_0002(books)
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate("--pre-deploy")
+    refusal = ResumeRefusal(str(error.value))
+
     assert "was edited" in refusal.message
     assert set(refusal.statuses.values()) == {"unknown"}
+
+    # Once its changes are reversed by hand, the edited migration starts over.
     execute("ALTER TABLE shop_book DROP a, DROP b")
     migrate("--pre-deploy")
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 def test_restored_file_is_resumed(books: Books) -> None:
-    longer = char(20, default="x")
-    books.add(ADD_A, FAILING)
-    fail_to_migrate()
-    books.correct(migrations.AddField("Book", "a", longer))
-    assert "Restore that part of the file" in refuse_to_resume().message
-    books.correct(ADD_A, migrations.AlterField("Book", "a", longer))
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    add_a = migrations.AddField("Book", "a", char(10, default="x"))
+    books.add(
+        add_a,
+        migrations.RunSQL("INSERT INTO missing VALUES (1)", migrations.RunSQL.noop),
+    )
+    run("migrate", status=1)
+
+    books.correct(migrations.AddField("Book", "a", char(20, default="x")))
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+    assert "Restore that part of the file" in refusal.message
+
+    books.correct(add_a, migrations.AlterField("Book", "a", char(20, default="x")))
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_half_of_an_edited_operation_is_reverted_by_hand(books: Books) -> None:
-    books.add(ADD_B, create_link(4000, "url"))
-    assert "too long" in fail_to_migrate()
-    assert "first reverse its changes by hand" in fail_to_migrate()
-    books.correct(ADD_B, create_link(200, "url"))
-    refusal = refuse_to_resume()
+def test_half_run_operation_has_to_be_reversed_by_hand_if_it_is_edited(
+    books: Books,
+) -> None:
+    """CREATE TABLE succeeds, but CREATE INDEX fails because the URL is too long."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    add_b = migrations.AddField("Book", "b", char(10, null=True))
+    books.add(add_b, create_link_model_with_index(url_length=4000))
+    assert "too long" in run("migrate", status=1)
+    assert "first reverse its changes by hand" in run("migrate", status=1)
+
+    books.correct(add_b, create_link_model_with_index(url_length=200))
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
     assert "CREATE TABLE `shop_link`" in refusal.message
-    assert "has no operation or statement 2.2" in reject(*refusal.resume_at("2.2"))
+    with assert_no_changes(), refused_with("unknown-place") as error:
+        migrate(*refusal.resume_at("2.2"))
+    assert "has no operation or statement 2.2" in str(error.value)
+
     execute("DROP TABLE shop_link")
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_operation_whose_first_part_has_run_is_not_edited(books: Books) -> None:
-    # The column is added empty, and becomes unique in a later part.
-    token = migrations.AddField(
-        "Book", "token", UUIDField(default=uuid.uuid4, unique=True)
-    )
-    books.add(token)
-    cancel_at("ALTER TABLE .shop_book. (?!ADD COLUMN)")
-    books.correct(
-        migrations.AddField("Book", "token", char(99, default=uuid.uuid4, unique=True))
-    )
-    refusal = refuse_to_resume()
-    books.correct(token)
-    assert "has only partly run" in reject(*refusal.resume_at("2"))
+def test_operation_whose_first_part_has_run_cannot_be_edited_or_skipped(
+    books: Books,
+) -> None:
+    """The column is added empty, and the part that makes it unique is canceled."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    token = UUIDField(default=uuid.uuid4, unique=True)
+    books.add(migrations.AddField("Book", "token", token))
+    with before("ALTER TABLE `shop_book` (?!ADD COLUMN)", cancel):
+        run("migrate", status=1)
+
+    edited_token = char(99, default=uuid.uuid4, unique=True)
+    books.correct(migrations.AddField("Book", "token", edited_token))
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+
+    books.correct(migrations.AddField("Book", "token", token))
+    with assert_no_changes(), refused_with("half-done-operation") as error:
+        migrate(*refusal.resume_at("2"))
+    assert "has only partly run" in str(error.value)
+
     migrate(*refusal.resume_at("1.1"))
     assert applied() == ["0001", "0002"]
 
 
-def test_noop_that_has_got_code_is_not_skipped(books: Books) -> None:
-    books.add(ADD_B, migrations.RunPython(migrations.RunPython.noop), FAILING)
-    fail_to_migrate()
-    books.correct(ADD_B, migrations.RunPython(append))
-    migrate(*refuse_to_resume().resume_at("2"))
-    assert_finished(books)
+def test_noop_that_is_replaced_with_code_is_not_skipped(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    add_b = migrations.AddField("Book", "b", char(10, null=True))
+    books.add(
+        add_b,
+        migrations.RunPython(migrations.RunPython.noop),
+        migrations.RunSQL("INSERT INTO missing VALUES (1)", migrations.RunSQL.noop),
+    )
+    run("migrate", status=1)
+
+    books.correct(add_b, migrations.RunPython(append_plus_to_titles))
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+    migrate(*refusal.resume_at("2"))
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 def test_edit_of_an_operation_with_a_lambda_is_noticed(books: Books) -> None:
-    books.add(migrations.AddField("Book", "a", char(10, default="x")), FAILING)
+    """A lambda can't be serialized, so the test writes it into the file."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "a", char(10, default="x")),
+        migrations.RunSQL("INSERT INTO missing VALUES (1)", migrations.RunSQL.noop),
+    )
     path = books.project.path("shop", "0002_step")
     path.write_text(path.read_text().replace("default='x'", "default=lambda: 'x'"))
+
     assert books.project.run("migrate").returncode == 1
     path.write_text(path.read_text().replace("max_length=10", "max_length=200"))
+
     assert "was edited" in books.project.run("migrate").stderr
 
 
-# Tables that were changed by hand.
+# Tables that were changed by hand
 
 
 @pytest.mark.parametrize(
     ("change", "place"),
     [
-        ("DROP INDEX i", "2"),
-        ("DROP INDEX i, MODIFY title varchar(20)", "1"),
-        ("ADD x integer", "3"),
+        pytest.param("DROP INDEX i", "2", id="index-reversed"),
+        pytest.param(
+            "DROP INDEX i, MODIFY title varchar(20)", "1", id="both-reversed-inexactly"
+        ),
     ],
-    ids=["reverted", "inexact", "unrelated"],
 )
-def test_changed_table_is_refused(books: Books, change: str, place: str) -> None:
-    fail_on_duplicate(books, migrations.AlterField("Book", "title", char(90)), INDEX)
+def test_migration_that_was_partly_reversed_by_hand_needs_resume_at(
+    books: Books, change: str, place: str
+) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AlterField("Book", "title", char(90)),
+        migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
     execute(f"ALTER TABLE shop_book {change}")
-    refusal = refuse_to_resume()
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+    output = migrate(*refusal.resume_at(place))
+
     assert "have changed since then: shop_book." in refusal.message
     assert refusal.statuses == {"1": "done", "2": "done", "3": "to do"}
-    assert f"Resuming at operation {place}." in migrate(*refusal.resume_at(place))
-    if place == "3":
-        execute("ALTER TABLE shop_book DROP x")
-    assert_finished(books)
+    assert f"Resuming at operation {place}." in output
+    assert_same_as_django_with_no_saved_progress(books)
+
+
+def test_unrelated_change_to_the_same_table_needs_resume_at(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AlterField("Book", "title", char(90)),
+        migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
+    execute("ALTER TABLE shop_book ADD x integer")
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+    output = migrate(*refusal.resume_at("3"))
+
+    assert "have changed since then: shop_book." in refusal.message
+    assert refusal.statuses == {"1": "done", "2": "done", "3": "to do"}
+    assert "Resuming at operation 3." in output
+    execute("ALTER TABLE shop_book DROP x")
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 @pytest.mark.parametrize(
     ("operations", "statement", "change"),
     [
-        ([UNIQUE], ".* ADD CONSTRAINT", "ADD INDEX for_reports (title)"),
-        ([INDEX, ADD_B], ".* ADD COLUMN", "DROP INDEX i, ADD x integer"),
-        (
-            [ADD_B, INDEX, migrations.RemoveField("Book", "title")],
+        pytest.param(
+            [
+                migrations.AddConstraint(
+                    "Book", UniqueConstraint(fields=["title"], name="u")
+                )
+            ],
+            ".* ADD CONSTRAINT",
+            "ADD INDEX for_reports (title)",
+            id="other-index",
+        ),
+        pytest.param(
+            [
+                migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+                migrations.AddField("Book", "b", char(10, null=True)),
+            ],
+            ".* ADD COLUMN",
+            "DROP INDEX i, ADD x integer",
+            id="earlier-change-reversed",
+        ),
+        pytest.param(
+            [
+                migrations.AddField("Book", "b", char(10, null=True)),
+                migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+                migrations.RemoveField("Book", "title"),
+            ],
             ".* DROP COLUMN",
             "DROP INDEX i, ADD x integer",
+            id="change-before-a-drop",
         ),
-        (
+        pytest.param(
             [
-                ADD_B,
+                migrations.AddField("Book", "b", char(10, null=True)),
                 migrations.AddIndex("Book", Index(fields=["b"], name="i")),
                 migrations.RemoveField("Book", "b"),
             ],
             ".* DROP COLUMN",
             "DROP INDEX i, ADD INDEX i (b, id)",
+            id="index-uses-the-column",
         ),
-        (
+        pytest.param(
             [
-                ADD_B,
-                INDEX,
+                migrations.AddField("Book", "b", char(10, null=True)),
+                migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
                 migrations.RemoveIndex("Book", "i"),
                 migrations.AddIndex("Book", Index(fields=["b"], name="i")),
             ],
-            r"CREATE INDEX .*\(.b.\)",
+            r"CREATE INDEX .*\(`b`\)",
             "ADD INDEX i (title, id)",
+            id="removed-index-is-back",
         ),
-        (
+        pytest.param(
             [
-                ADD_B,
+                migrations.AddField("Book", "b", char(10, null=True)),
                 migrations.AlterField("Book", "b", char(10, null=True, db_default="x")),
             ],
             ".* ALTER COLUMN",
             "MODIFY b varchar(5)",
+            id="other-type",
         ),
     ],
-    ids=["other", "earlier", "before drop", "uses column", "is back", "other type"],
 )
 def test_change_by_hand_is_not_taken_for_the_interrupted_statement(
     books: Books, operations: list[Operation], statement: str, change: str
 ) -> None:
-    books.add(*operations, stage="post_deploy")
-    interrupt_at(statement)
+    """The last operation is interrupted, and then someone makes a different change.
+
+    That doesn't prove whether the operation's statement ran.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(*operations, stage=Stage.POST_DEPLOY)
+    with ctrl_c_at(statement):
+        migrate()
     execute(f"ALTER TABLE shop_book {change}")
-    refusal = refuse_to_resume()
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+
     assert refusal.statuses[f"{len(operations)}.1"] == "unknown"
 
 
 def test_swap_is_not_taken_for_a_reversal(books: Books) -> None:
+    """Swapping two columns leaves the table looking as if nothing had run.
+
+    Starting over would swap them back.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
     books.add(migrations.AddField("Book", "name", char(default="b")))
-    names = [("title", "spare"), ("name", "title"), ("spare", "name")]
-    books.add(*(migrations.RenameField("Book", *pair) for pair in names))
-    interrupt_at(".* RENAME COLUMN .spare.", has_run=True)
-    migrate(*refuse_to_resume().resume_at("4"))
+    books.add(
+        migrations.RenameField("Book", "title", "spare"),
+        migrations.RenameField("Book", "name", "title"),
+        migrations.RenameField("Book", "spare", "name"),
+    )
+    with ctrl_c_at(".* RENAME COLUMN `spare`", has_run=True):
+        migrate()
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+    migrate(*refusal.resume_at("4"))
+
     assert (column("title"), column("name")) == (["b"], ["a"])
 
 
 def test_changed_action_of_a_foreign_key_is_noticed(books: Books) -> None:
-    fail_on_duplicate(books, allow_null())
+    """Someone recreates the key under the same name, but with ON DELETE CASCADE."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        make_foreign_key_nullable(),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
     [name] = re.findall(r"CONSTRAINT (\S+) FOREIGN KEY", "\n".join(schema()))
     execute(f"ALTER TABLE shop_book DROP FOREIGN KEY {name}")
     key = "FOREIGN KEY (sequel) REFERENCES shop_book (id) ON DELETE CASCADE"
     execute(f"ALTER TABLE shop_book ADD CONSTRAINT {name} {key}")
-    refuse_to_resume()
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    assert "can't resume automatically" in str(error.value)
 
 
-def test_half_of_an_operation_is_not_left(books: Books) -> None:
-    books.add(allow_null(), ADD_B)
-    cancel_at("ALTER TABLE .shop_book. MODIFY")
-    for change in ("DO 1", ADD_X):
-        execute(change)
-        for place in "12":
-            message = reject("--resume-at", f"shop.0002_step:{place}")
-            assert "Operation 1 of shop.0002_step has only partly run" in message
-    refusal = refuse_to_resume()
+def test_resume_at_cannot_leave_an_operation_half_done(books: Books) -> None:
+    """The foreign key has been dropped (1.1), but not added again (1.3).
+
+    Neither repeating nor skipping the operation is allowed, even after the table has
+    changed.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        make_foreign_key_nullable(),
+        migrations.AddField("Book", "b", char(10, null=True)),
+    )
+    with before("ALTER TABLE `shop_book` MODIFY", cancel):
+        run("migrate", status=1)
+
+    for change_by_hand in ("DO 1", "ALTER TABLE shop_book ADD x integer"):
+        execute(change_by_hand)
+        for place in ("shop.0002_step:1", "shop.0002_step:2"):
+            with assert_no_changes(), refused_with("half-done-operation") as error:
+                migrate("--resume-at", place)
+            assert "Operation 1 of shop.0002_step has only partly run" in str(
+                error.value
+            )
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
     assert refusal.statuses == {
         "1": "partly done",
         "1.1": "done",
@@ -474,33 +795,46 @@ def test_half_of_an_operation_is_not_left(books: Books) -> None:
         "1.3": "to do",
         "2": "to do",
     }
+
     migrate(*refusal.resume_at("1.2"))
     execute("ALTER TABLE shop_book DROP x")
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_operation_that_was_completed_by_hand_is_left(books: Books) -> None:
-    books.add(allow_null(), ADD_B)
-    cancel_at("ALTER TABLE .shop_book. MODIFY")
-    for statement in read_entry()["statements"][1:]:
+def test_operation_that_was_completed_by_hand_can_be_skipped(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        make_foreign_key_nullable(),
+        migrations.AddField("Book", "b", char(10, null=True)),
+    )
+    with before("ALTER TABLE `shop_book` MODIFY", cancel):
+        run("migrate", status=1)
+
+    for statement in read_saved_progress()["statements"][1:]:
         execute(statement)
-    migrate(*refuse_to_resume().resume_at("2"))
-    assert_finished(books)
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+    migrate(*refusal.resume_at("2"))
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-# The project's code.
+# Data migrations and custom operations
 
 
-def copy_title(apps: Any, editor: Any) -> None:
+def copy_title_to_b(apps: Any, editor: Any) -> None:
     execute("UPDATE shop_book SET b = title", editor.connection.alias)
 
 
-def append(apps: Any, editor: Any) -> None:
-    execute(UPDATE, editor.connection.alias)
+def append_plus_to_titles(apps: Any, editor: Any) -> None:
+    execute("UPDATE shop_book SET title = concat(title, '+')", editor.connection.alias)
 
 
-class Send(Operation):
-    """Sends statements through the editor."""
+class CustomSQLOperation(Operation):
+    """A custom operation that runs statements through the schema editor."""
 
     def __init__(self, statements: list[str]) -> None:
         self.statements = statements
@@ -516,113 +850,272 @@ class Send(Operation):
 @pytest.mark.parametrize(
     "copy",
     [
-        migrations.RunPython(copy_title),
-        migrations.RunSQL("UPDATE shop_book SET b = title"),
+        pytest.param(migrations.RunPython(copy_title_to_b), id="python"),
+        pytest.param(migrations.RunSQL("UPDATE shop_book SET b = title"), id="sql"),
     ],
 )
-def test_copy_is_not_skipped(books: Books, copy: Operation) -> None:
-    books.add(ADD_B, copy, migrations.RemoveField("Book", "title"), stage="post_deploy")
-    cancel_at(".* DROP COLUMN")
+def test_copy_before_an_interrupted_drop_is_not_skipped(
+    books: Books, copy: Operation
+) -> None:
+    """A title changes after it's been copied, so resuming at the drop would lose it."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        copy,
+        migrations.RemoveField("Book", "title"),
+        stage=Stage.POST_DEPLOY,
+    )
+    with before(".* DROP COLUMN", cancel):
+        run("migrate", status=1)
+
     books.execute_in_both("UPDATE shop_book SET title = 'meanwhile'")
-    refusal = refuse_to_resume()
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
     assert refusal.statuses == {"1": "done", "2": "done", "3": "to do"}
-    # The user's word holds for one command.
-    cancel_at(".* DROP COLUMN", *refusal.resume_at("3"))
-    migrate(*refuse_to_resume().resume_at("2"))
+
+    # --resume-at only counts for one command. If that fails, the next one asks again.
+    with before(".* DROP COLUMN", cancel):
+        run("migrate", *refusal.resume_at("3"), status=1)
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+
+    migrate(*refusal.resume_at("2"))
     assert column("b") == ["meanwhile"]
-    assert_finished(books)
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 @pytest.mark.parametrize(
-    "code", [migrations.RunPython(append), migrations.RunSQL(UPDATE), Send([UPDATE])]
+    "code",
+    [
+        pytest.param(migrations.RunPython(append_plus_to_titles), id="python"),
+        pytest.param(
+            migrations.RunSQL("UPDATE shop_book SET title = concat(title, '+')"),
+            id="sql",
+        ),
+        pytest.param(
+            CustomSQLOperation(["UPDATE shop_book SET title = concat(title, '+')"]),
+            id="custom",
+        ),
+    ],
 )
-def test_code_is_not_repeated(books: Books, code: Operation) -> None:
-    fail_on_duplicate(books, code)
-    add_earlier_migration(books)
+def test_data_migration_that_has_run_is_not_repeated(
+    books: Books, code: Operation
+) -> None:
+    """Running the code twice would append two plus signs, so ``migrate`` asks.
+
+    It does so before any other migration runs.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        code,
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
+    add_title_update_before_0002(books)
+
     for arguments in ([], ["--plan"]):
-        refusal = refuse_to_resume(*arguments)
+        with assert_no_changes(), refused_with("not-resumed") as error:
+            migrate(*arguments)
+        refusal = ResumeRefusal(str(error.value))
     migrate(*refusal.resume_at("2"))
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 def test_code_is_not_skipped_if_the_failed_operation_is_removed(books: Books) -> None:
-    fail_on_duplicate(books, migrations.RunSQL(UPDATE))
-    books.correct(migrations.RunSQL(UPDATE))
-    refusal = refuse_to_resume()
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    append_plus = "UPDATE shop_book SET title = concat(title, '+')"
+    books.add(
+        migrations.RunSQL(append_plus),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
+    books.correct(migrations.RunSQL(append_plus))
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
     assert "or 2 if none do." in refusal.message
     migrate(*refusal.resume_at("2"))
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-@pytest.mark.parametrize("script", [migrations.RunSQL, Send])
+@pytest.mark.parametrize("script", [migrations.RunSQL, CustomSQLOperation])
 def test_half_of_a_script_is_not_resumed(books: Books, script: Any) -> None:
-    books.add(ADD_B, script([UPDATE, FAIL]), ADD_A)
-    fail_to_migrate()
-    refusal = refuse_to_resume()
+    """The script's first statement changes the title, and its second one fails."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    add_a = migrations.AddField("Book", "a", char(10, default="x"))
+    add_b = migrations.AddField("Book", "b", char(10, null=True))
+    append_plus = "UPDATE shop_book SET title = concat(title, '+')"
+    books.add(add_b, script([append_plus, "INSERT INTO missing VALUES (1)"]), add_a)
+    run("migrate", status=1)
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
     assert refusal.statuses == {"1": "done", "2": "unknown", "3": "to do"}
+
+    # Reverse the UPDATE by hand, fix the script, and run it from the start.
     execute("UPDATE shop_book SET title = 'a'")
-    books.correct(ADD_B, script([UPDATE, ADD_X]), ADD_A)
+    books.correct(
+        add_b, script([append_plus, "ALTER TABLE shop_book ADD x integer"]), add_a
+    )
     migrate(*refusal.resume_at("2"))
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_operations_in_an_own_transaction_are_unknown(books: Books) -> None:
-    locking = ["LOCK TABLES shop_book WRITE", UPDATE, FAIL, "UNLOCK TABLES"]
-    books.add(ADD_B, *map(migrations.RunSQL, locking))
-    fail_to_migrate()
-    assert list(refuse_to_resume().statuses.values()) == ["done", *4 * ["unknown"]]
+def test_status_of_operations_after_lock_tables_is_unknown(books: Books) -> None:
+    """Progress can't be saved while the migration's own SQL has the tables locked."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.RunSQL("LOCK TABLES shop_book WRITE"),
+        migrations.RunSQL("UPDATE shop_book SET title = concat(title, '+')"),
+        migrations.RunSQL("INSERT INTO missing VALUES (1)"),
+        migrations.RunSQL("UNLOCK TABLES"),
+    )
+    run("migrate", status=1)
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+
+    assert list(refusal.statuses.values()) == ["done", *4 * ["unknown"]]
 
 
-def test_code_that_the_server_rejects_has_not_run(books: Books) -> None:
-    books.add(ADD_B, migrations.RunSQL([FAIL, UPDATE]))
-    fail_to_migrate()
-    books.correct(ADD_B, migrations.RunSQL([UPDATE]))
+def test_script_whose_first_statement_failed_is_resumed_automatically(
+    books: Books,
+) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    add_b = migrations.AddField("Book", "b", char(10, null=True))
+    append_plus = "UPDATE shop_book SET title = concat(title, '+')"
+    books.add(add_b, migrations.RunSQL(["INSERT INTO missing VALUES (1)", append_plus]))
+    run("migrate", status=1)
+
+    books.correct(add_b, migrations.RunSQL([append_plus]))
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-COPY = Backfill("Book", "b", F("title"))
+def test_backfill_runs_again_after_a_canceled_drop(books: Books) -> None:
+    """A row that's inserted after the interruption is also copied before the drop."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        Backfill("Book", "b", F("title")),
+        migrations.RemoveField("Book", "title"),
+        atomic=False,
+    )
+    with before(".* DROP COLUMN", cancel):
+        run("migrate", status=1)
 
+    books.insert(id=2, title="a", sequel=1)
 
-@pytest.mark.parametrize("stop", [cancel_at, interrupt_at])
-def test_backfill_before_a_drop_runs_again(books: Books, stop: Any) -> None:
-    books.add(ADD_B, COPY, migrations.RemoveField("Book", "title"), atomic=False)
-    stop(".* DROP COLUMN")
-    books.execute_in_both(DUPLICATE)
     migrate()
+
+    assert column("b") == ["a", "a"]
+
+
+def test_backfill_runs_again_after_ctrl_c_during_a_drop(books: Books) -> None:
+    """A row that's inserted after the interruption is also copied before the drop."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        Backfill("Book", "b", F("title")),
+        migrations.RemoveField("Book", "title"),
+        atomic=False,
+    )
+    with ctrl_c_at(".* DROP COLUMN"):
+        migrate()
+    books.insert(id=2, title="a", sequel=1)
+
+    migrate()
+
     assert column("b") == ["a", "a"]
 
 
 def test_backfill_before_another_change_is_not_skipped(books: Books) -> None:
-    books.add(ADD_B, COPY, ADD_A, migrations.RemoveField("Book", "title"), atomic=False)
-    cancel_at(".* DROP COLUMN")
+    """Unlike a Backfill that comes right before the drop, this one isn't rerun
+    automatically. The user reverses the third operation and resumes at the Backfill.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        Backfill("Book", "b", F("title")),
+        migrations.AddField("Book", "a", char(10, default="x")),
+        migrations.RemoveField("Book", "title"),
+        atomic=False,
+    )
+    with before(".* DROP COLUMN", cancel):
+        run("migrate", status=1)
+
     execute("INSERT INTO shop_book (title, sequel, a) VALUES ('new', 1, '')")
-    refusal = refuse_to_resume()
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
     execute("ALTER TABLE shop_book DROP a")
     migrate(*refusal.resume_at("2"))
     assert column("b") == ["a", "new"]
 
 
 def test_conversion_without_triggers_runs_again(books: Books) -> None:
+    """A plain ``migrate`` has no sync triggers to copy a write made in the meantime."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
     books.add(*rename_by_conversion("title", "name", char()))
-    interrupt_at(".* DROP COLUMN")
+
+    with ctrl_c_at(".* DROP COLUMN"):
+        migrate()
     books.execute_in_both("UPDATE shop_book SET title = 'meanwhile'")
     migrate()
+
     assert column("name") == ["meanwhile"]
 
 
-def test_reverting_is_resumed_in_its_own_order(books: Books) -> None:
-    books.add(ADD_A, migrations.RunSQL("DO 1", UPDATE), ADD_B)
+def test_unapplying_numbers_the_operations_in_reverse_order(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "a", char(10, default="x")),
+        migrations.RunSQL(
+            "DO 1", reverse_sql="UPDATE shop_book SET title = concat(title, '+')"
+        ),
+        migrations.AddField("Book", "b", char(10, null=True)),
+    )
     migrate()
-    cancel_at(".* DROP COLUMN .a.", "shop", "0001")
-    refusal = refuse_to_resume("shop", "0001")
+    with before(".* DROP COLUMN `a`", cancel):
+        run("migrate", "shop", "0001", status=1)
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate("shop", "0001")
+    refusal = ResumeRefusal(str(error.value))
+    migrate("shop", "0001", *refusal.resume_at("3"))
+
     assert "Unapplying shop.0002_step was interrupted" in refusal.message
     assert re.search(r"3 +to do +Add field a", refusal.message)
-    migrate("shop", "0001", *refusal.resume_at("3"))
     assert (applied(), column("title")) == (["0001"], ["a+"])
 
 
-# The option.
+# The --resume-at option
 
 
 @pytest.mark.parametrize(
@@ -636,43 +1129,100 @@ def test_reverting_is_resumed_in_its_own_order(books: Books) -> None:
         ("shop.0001_step:1", "--resume-at accepts: shop.0002_step"),
     ],
 )
-def test_wrong_place_changes_nothing(books: Books, argument: str, message: str) -> None:
-    fail_on_duplicate(books, ADD_B, migrations.RunSQL(UPDATE))
-    entry = read_entry()
-    assert message in reject("--resume-at", argument)
-    assert read_entry() == entry
+def test_invalid_resume_at_changes_nothing(
+    books: Books, argument: str, message: str
+) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.RunSQL("UPDATE shop_book SET title = concat(title, '+')"),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
+    entry = read_saved_progress()
+
+    with assert_no_changes(), pytest.raises(CommandError) as error:
+        migrate("--resume-at", argument)
+
+    assert message in str(error.value)
+    assert read_saved_progress() == entry
 
 
-def test_plan_begins_at_the_place(books: Books) -> None:
-    fail_on_duplicate(books, ADD_B, migrations.RunSQL(UPDATE))
-    entry = read_entry()
-    [step] = read_plan(*refuse_to_resume().resume_at("2"))
-    assert step["sql"][0] == UPDATE
-    assert read_entry() == entry
+def test_plan_starts_at_the_operation_that_resume_at_names(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    append_plus = "UPDATE shop_book SET title = concat(title, '+')"
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.RunSQL(append_plus),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
+    progress = read_saved_progress()
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+
+    [step] = read_plan(*refusal.resume_at("2"))
+
+    assert step["sql"][0] == append_plus
+    assert read_saved_progress() == progress
 
 
-# Other commands.
+# Other commands
 
 
-def test_containers_of_both_releases_start(books: Books) -> None:
-    books.add(ADD_B)
+def test_containers_of_both_releases_can_start_after_an_interruption(
+    books: Books,
+) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(migrations.AddField("Book", "b", char(10, null=True)))
     migrate("--pre-deploy")
-    fail_on_duplicate(books, INDEX, migrations.RunSQL(UPDATE), stage="post_deploy")
+    books.add(
+        migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+        migrations.RunSQL("UPDATE shop_book SET title = concat(title, '+')"),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+        stage=Stage.POST_DEPLOY,
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
+    # The new release runs the pre-deploy stage when it starts.
     assert "Interrupted and only partially applied" in migrate("--pre-deploy")
     migrate("--pre-deploy", "--check")
-    path = books.project.path("shop", "0003_step")
-    text = path.read_text()
-    path.unlink()
-    assert "Interrupted and only partially applied" in migrate()
-    path.write_text(text)
-    migrate(*refuse_to_resume().resume_at("3"))
-    assert_finished(books)
+
+    # The old release doesn't have the interrupted migration.
+    with without(books, "shop.0003_step"):
+        assert "Interrupted and only partially applied" in migrate()
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
+    migrate(*refusal.resume_at("3"))
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_new_data_migration_corrects_the_rows(books: Books) -> None:
-    books.add(ADD_B, UNIQUE)
-    books.execute_in_both(DUPLICATE)
-    fail_to_migrate()
+def test_new_data_migration_can_fix_the_rows_before_the_migration_resumes(
+    books: Books,
+) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    books.execute_in_both(
+        "INSERT INTO shop_book (id, title, sequel) VALUES (2, 'a', 1)"
+    )
+    run("migrate", status=1)
+
     books.project.add(
         "shop",
         "0001_other",
@@ -681,57 +1231,113 @@ def test_new_data_migration_corrects_the_rows(books: Books) -> None:
         run_before=[("shop", "0002_step")],
     )
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 @pytest.mark.parametrize(
     "later",
-    [ADD_B, migrations.RemoveField("Book", "sequel")],
+    [
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.RemoveField("Book", "sequel"),
+    ],
     ids=["migration", "temporary change"],
 )
 def test_next_release_does_not_alter_the_table(books: Books, later: Operation) -> None:
-    fail_on_duplicate(books, migrations.AlterField("Book", "title", char(5)))
+    """The next release's migration, or its temporary change, has to wait for 0002."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AlterField("Book", "title", char(5)),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
     books.add(later)
-    message = reject("--pre-deploy")
-    assert "no other step can alter shop_book" in message
-    [arguments] = re.findall(r'the arguments "(.*?)"', message)
-    migrate(*arguments.split())
+
+    with assert_no_changes(), refused_with("interrupted-table") as error:
+        migrate("--pre-deploy")
+    assert "no other step can alter shop_book" in str(error.value)
+
+    migrate(*find_suggested_arguments(str(error.value)))
     migrate("--pre-deploy")
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 @pytest.mark.parametrize(
-    ("first", "second"), [([], ["--pre-deploy"]), (["--pre-deploy"], [])]
+    ("interrupted_arguments", "next_arguments"),
+    [([], ["--pre-deploy"]), (["--pre-deploy"], [])],
 )
 def test_migration_in_two_parts_is_finished_in_the_same_stage(
-    books: Books, first: list[str], second: list[str]
+    books: Books, interrupted_arguments: list[str], next_arguments: list[str]
 ) -> None:
-    books.add(ADD_B, *rename_by_conversion("title", "name", char()))
-    cancel_at(".* ADD COLUMN .name.", *first)
-    [arguments] = re.findall(r'the arguments "(.*?)"', reject(*second))
-    migrate(*arguments.split())
+    """``--pre-deploy`` splits a conversion in two, and a plain ``migrate`` doesn't.
+
+    Neither can resume the other's work, so the error says which one to run.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        *rename_by_conversion("title", "name", char()),
+    )
+    with before(".* ADD COLUMN `name`", cancel):
+        run("migrate", *interrupted_arguments, status=1)
+
+    with assert_no_changes(), pytest.raises(CommandError) as error:
+        migrate(*next_arguments)
+    migrate(*find_suggested_arguments(str(error.value)))
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 def test_temporary_default_is_not_dropped_meanwhile(books: Books) -> None:
-    books.add(ADD_A)
+    """Dropping 0002's temporary default would alter the table that 0003 is changing."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(migrations.AddField("Book", "a", char(10, default="x")))
     migrate("--pre-deploy")
-    fail_on_duplicate(books, INDEX)
-    assert "no other step can alter shop_book" in reject("shop", "0002")
+    books.add(
+        migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
+    with assert_no_changes(), refused_with("interrupted-table") as error:
+        migrate("shop", "0002")
+    assert "no other step can alter shop_book" in str(error.value)
+
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_migration_is_abandoned(books: Books) -> None:
-    fail_on_duplicate(books, ADD_B, migrations.RunSQL("DO 1"))
+def test_deleted_migration_can_be_abandoned_as_advised(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.RunSQL("DO 1"),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
     books.project.path("shop", "0002_step").unlink()
-    books.add(ADD_A)
-    [option] = re.findall(r"--resume-at \S+\d", reject())
+    books.add(migrations.AddField("Book", "a", char(10, default="x")))
+
+    with assert_no_changes(), refused_with("interrupted-table") as error:
+        migrate()
+    [option] = re.findall(r"--resume-at \S+\d", str(error.value))
     execute("ALTER TABLE shop_book DROP b")
     migrate(*option.split())
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 @pytest.mark.parametrize(
@@ -739,109 +1345,200 @@ def test_migration_is_abandoned(books: Books) -> None:
     [
         [migrations.RemoveField("Book", "sequel")],
         [migrations.AlterField("Book", "b", char(30, default="x"))],
-        [migrations.RemoveConstraint("Book", "u"), UNIQUE],
+        [
+            migrations.RemoveConstraint("Book", "u"),
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["title"], name="u")
+            ),
+        ],
     ],
     ids=["dropped column", "not null", "replaced constraint"],
 )
-def test_pre_deploy_reverts_no_finished_operation(
+def test_pre_deploy_does_not_reverse_finished_operations(
     books: Books, operations: list[Operation]
 ) -> None:
+    """A post-deploy migration is canceled at its last operation, and then a container
+    starts and runs ``--pre-deploy``.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
     old_unique = UniqueConstraint(fields=["title", "id"], name="u")
-    books.add(ADD_B, migrations.AddConstraint("Book", old_unique))
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.AddConstraint("Book", old_unique),
+    )
     migrate()
-    books.add(*operations, migrations.RunSQL(UPDATE), stage="post_deploy")
-    cancel_at("UPDATE shop_book")
+
+    books.add(
+        *operations,
+        migrations.RunSQL("UPDATE shop_book SET title = concat(title, '+')"),
+        stage=Stage.POST_DEPLOY,
+    )
+    with before("UPDATE shop_book", cancel):
+        run("migrate", status=1)
+
     migrate("--pre-deploy")
     migrate()
+
     books.assert_same_as_django()
 
 
-# SECRET_KEY.
+# SECRET_KEY
 
 
-@pytest.mark.parametrize("is_temporary", [False, True])
-def test_entry_needs_the_old_key(
-    books: Books, settings: Any, is_temporary: bool
+@pytest.mark.parametrize(
+    "operation",
+    [
+        pytest.param(make_foreign_key_nullable(), id="migration"),
+        # Postponing the removal makes the foreign key nullable temporarily.
+        pytest.param(migrations.RemoveField("Book", "sequel"), id="temporary-change"),
+    ],
+)
+def test_resuming_needs_the_secret_key_that_signed_the_progress(
+    books: Books, settings: Any, operation: Operation
 ) -> None:
-    books.add(
-        migrations.RemoveField("Book", "sequel") if is_temporary else allow_null()
-    )
-    cancel_at("ALTER TABLE .shop_book. MODIFY", "--pre-deploy")
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(operation)
+    with before("ALTER TABLE `shop_book` MODIFY", cancel):
+        run("migrate", "--pre-deploy", status=1)
+
     old_key = settings.SECRET_KEY
+
     settings.SECRET_KEY = "another key"
-    assert "SECRET_KEY_FALLBACKS" in refuse_to_resume("--pre-deploy").message
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate("--pre-deploy")
+    refusal = ResumeRefusal(str(error.value))
+    assert "SECRET_KEY_FALLBACKS" in refusal.message
+
     settings.SECRET_KEY_FALLBACKS = [old_key]
     migrate("--pre-deploy")
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 @pytest.mark.parametrize("key", ["", "another key"])
-def test_place_is_accepted_without_the_key(
+def test_resume_at_works_without_the_original_secret_key(
     books: Books, settings: Any, key: str
 ) -> None:
-    fail_on_duplicate(books, ADD_B, INDEX)
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.AddIndex("Book", Index(fields=["title", "id"], name="i")),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
     settings.SECRET_KEY = key
-    refusal = refuse_to_resume()
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    refusal = ResumeRefusal(str(error.value))
     assert set(refusal.statuses.values()) == {"unknown"}
     migrate(*refusal.resume_at("3"))
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
-def test_changed_table_of_a_temporary_change_is_refused(books: Books) -> None:
+def test_temporary_change_needs_resume_at_if_its_table_has_changed(
+    books: Books,
+) -> None:
+    """The postponed removal temporarily makes "sequel" nullable, which takes several
+    statements. After resuming, the new release can insert rows without it.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
     books.add(migrations.RemoveField("Book", "sequel"))
-    cancel_at("ALTER TABLE .shop_book. MODIFY", "--pre-deploy")
-    execute(ADD_X)
-    migrate("--pre-deploy", *refuse_to_resume("--pre-deploy").resume_at("1.2"))
+    with before("ALTER TABLE `shop_book` MODIFY", cancel):
+        run("migrate", "--pre-deploy", status=1)
+
+    execute("ALTER TABLE shop_book ADD x integer")
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate("--pre-deploy")
+    refusal = ResumeRefusal(str(error.value))
+    migrate("--pre-deploy", *refusal.resume_at("1.2"))
     execute("INSERT INTO shop_book (title) VALUES ('new')")
 
 
-# Forged entries.
-
-ATTACK = "DROP TABLE victim"
+# Forged journal entries
 
 
 @pytest.fixture
-def victim() -> Iterator[None]:
+def table_that_must_survive() -> Iterator[None]:
+    """Create the table "victim", and fail the test if it's been dropped by the end."""
     for alias in ("default", "other"):
         execute("CREATE TABLE victim (n integer)", alias)
     yield
-    execute(ATTACK)  # It fails if the attack has succeeded.
+    execute("DROP TABLE victim")  # It fails if the attack has succeeded.
 
 
-@pytest.mark.parametrize("is_temporary", [False, True])
+@pytest.mark.parametrize(
+    "operation",
+    [
+        pytest.param(make_foreign_key_nullable(), id="migration"),
+        # Postponing the removal makes the foreign key nullable temporarily.
+        pytest.param(migrations.RemoveField("Book", "sequel"), id="temporary-change"),
+    ],
+)
 def test_forged_statement_does_not_run(
-    books: Books, victim: None, is_temporary: bool
+    books: Books, table_that_must_survive: None, operation: Operation
 ) -> None:
-    books.add(
-        migrations.RemoveField("Book", "sequel") if is_temporary else allow_null()
-    )
-    cancel_at("ALTER TABLE .shop_book. MODIFY", "--pre-deploy")
-    entry = read_entry()
-    write_entry(entry | {"statements": [ATTACK, ATTACK]})
-    refusal = refuse_to_resume("--pre-deploy")
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(operation)
+    with before("ALTER TABLE `shop_book` MODIFY", cancel):
+        run("migrate", "--pre-deploy", status=1)
+
+    progress = read_saved_progress()
+    attack = "DROP TABLE victim"
+    overwrite_saved_progress(progress | {"statements": [attack, attack]})
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate("--pre-deploy")
+    refusal = ResumeRefusal(str(error.value))
     assert "untrusted" in refusal.message
-    assert ATTACK not in refusal.message
-    assert "has no operation or statement" in reject(
-        "--pre-deploy", *refusal.resume_at("1.2")
-    )
-    for statement in entry["statements"][1:]:
+    assert attack not in refusal.message
+    with assert_no_changes(), refused_with("unknown-place") as error:
+        migrate("--pre-deploy", *refusal.resume_at("1.2"))
+    assert "has no operation or statement" in str(error.value)
+
+    # Complete the operation by hand, with the genuine statements.
+    for statement in progress["statements"][1:]:
         execute(statement)
     migrate("--pre-deploy", *refusal.resume_at("1"))
     migrate()
-    assert_finished(books)
+
+    assert_same_as_django_with_no_saved_progress(books)
 
 
 @pytest.mark.parametrize("forged", [{}, {"place": "x"}, {"signature": 1}], ids=str)
-def test_forged_entry_lets_no_step_alter_a_table(
+def test_forged_progress_blocks_changes_to_every_table(
     books: Books, forged: dict[str, Any]
 ) -> None:
-    fail_on_duplicate(books, ADD_B, stage="post_deploy")
-    write_entry(forged)
-    migrate("--pre-deploy")
-    assert "won't complete that drop" in reject("shop", "0001")
-    books.add(create_link(200, "url"))
-    assert "no other step can alter shop_link" in reject("--pre-deploy")
+    """There's no way to tell which tables the migration has altered or dropped."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+        stage=Stage.POST_DEPLOY,
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+
+    overwrite_saved_progress(forged)
+
+    migrate("--pre-deploy")  # This has nothing to change, so it succeeds.
+    with assert_no_changes(), refused_with("abandoned-drop") as error:
+        migrate("shop", "0001")
+    assert "won't complete that drop" in str(error.value)
+
+    books.add(create_link_model_with_index())
+    with assert_no_changes(), refused_with("interrupted-table") as error:
+        migrate("--pre-deploy")
+    assert "no other step can alter shop_link" in str(error.value)
 
 
 @pytest.mark.parametrize(
@@ -849,40 +1546,89 @@ def test_forged_entry_lets_no_step_alter_a_table(
     ["apply shop.0009_other", "unapply shop.0001_step", "alter a temporary change"],
 )
 def test_signature_is_valid_only_for_its_migration(books: Books, name: str) -> None:
-    books.add(create_link(200, "url"))
-    cancel_at("CREATE INDEX")
-    execute(f"UPDATE {ENTRIES} SET column_name = '{name}' WHERE {UNFINISHED}")
+    """Relabeling the progress as another step's doesn't get its CREATE INDEX to run."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(create_link_model_with_index())
+    with before("CREATE INDEX", cancel):
+        run("migrate", status=1)
+
+    execute(
+        f"UPDATE syzygy_temporary_change SET column_name = '{name}' "
+        "WHERE kind = 'unfinished statement'"
+    )
+
     with suppress(CommandError):
         migrate("shop", "0001")
+
     assert not any("by_field" in line for line in schema())
 
 
 def test_signature_has_the_salt_of_earlier_versions(books: Books) -> None:
-    books.add(create_link(200, "url"))
-    cancel_at("CREATE INDEX")
+    """Progress that an earlier version of Syzygy saved has to stay valid."""
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(create_link_model_with_index())
+    with before("CREATE INDEX", cancel):
+        run("migrate", status=1)
+
     signer = Signer(salt="syzygy.steps.resume.progress")
-    assert signer.unsign(read_entry()["signature"])
+    assert signer.unsign(read_saved_progress()["signature"])
 
 
-@pytest.mark.parametrize("is_reverted", [False, True])
-def test_copy_of_an_old_entry_runs_nothing(books: Books, is_reverted: bool) -> None:
-    books.add(allow_null())
-    cancel_at("ALTER TABLE .shop_book. MODIFY")
-    with replaying_entry():
+def test_replayed_progress_of_an_applied_migration_runs_nothing(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(make_foreign_key_nullable())
+    with before("ALTER TABLE `shop_book` MODIFY", cancel):
+        run("migrate", status=1)
+
+    with restoring_saved_progress_afterward():
         migrate()
-        if is_reverted:
-            migrate("shop", "0001")
-        execute(ADD_X)
-    expected = schema()
-    migrate("shop", "0001" if is_reverted else "0002")
-    assert schema() == expected
+        execute("ALTER TABLE shop_book ADD x integer")
+    schema_before = schema()
+
+    migrate("shop", "0002")
+
+    assert schema() == schema_before
 
 
-def test_copy_of_an_old_temporary_change_runs_nothing(books: Books) -> None:
+def test_replayed_progress_of_an_unapplied_migration_runs_nothing(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(make_foreign_key_nullable())
+    with before("ALTER TABLE `shop_book` MODIFY", cancel):
+        run("migrate", status=1)
+
+    with restoring_saved_progress_afterward():
+        migrate()
+        migrate("shop", "0001")
+        execute("ALTER TABLE shop_book ADD x integer")
+    schema_before = schema()
+
+    migrate("shop", "0001")
+
+    assert schema() == schema_before
+
+
+def test_replayed_progress_of_a_temporary_change_is_untrusted(books: Books) -> None:
+    """The postponed removal temporarily makes "sequel" nullable.
+
+    That change is finished and rolled back before its old journal entry reappears.
+    """
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
     books.add(migrations.RemoveField("Book", "sequel"))
-    cancel_at("ALTER TABLE .shop_book. MODIFY", "--pre-deploy")
-    with replaying_entry():
+    with before("ALTER TABLE `shop_book` MODIFY", cancel):
+        run("migrate", "--pre-deploy", status=1)
+
+    with restoring_saved_progress_afterward():
         migrate("--pre-deploy")
         migrate("--rollback-to", old_release())
-        execute(ADD_X)
-    assert "untrusted" in refuse_to_resume("--pre-deploy").message
+        execute("ALTER TABLE shop_book ADD x integer")
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate("--pre-deploy")
+    refusal = ResumeRefusal(str(error.value))
+
+    assert "untrusted" in refusal.message
