@@ -6,7 +6,7 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import call_command
 from django.db import connection, migrations
 from django.db.models import BigAutoField, CheckConstraint, Index, IntegerField, Q
 from django.db.models.functions import Abs
@@ -17,119 +17,145 @@ from syzygy.utils import output
 from tests.settings import VENDOR
 from tests.support.books import Books
 from tests.support.commands import migrate
-from tests.support.diagnostics import find_places, find_warnings
+from tests.support.diagnostics import find_places, find_warnings, refused_with
 from tests.support.fields import char, refer
 from tests.support.marks import copies_online, only_postgresql, only_servers
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.processes import wait_until
 from tests.support.sql import applied, execute, query
 
-ADD_INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))
-ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
-# With atomic = False, only MariaDB 11.2 and later validate it online.
-ADD_CHECK = migrations.AddConstraint(
-    "Book", CheckConstraint(condition=Q(n__gt=0), name="positive")
-)
 
-
-def get_locking_operation() -> Any:
+def post_deploy_operation_with_long_lock() -> Any:
     """Return a post-deploy operation that takes a long lock if it isn't atomic."""
+    # MariaDB 11.2 and later validate a check online, but not a foreign key.
     if copies_online():
         checked = refer("shop.Book", null=True, db_column="sequel")
         return migrations.AlterField("Book", "sequel", checked)
-    return ADD_CHECK
+    positive = CheckConstraint(condition=Q(n__gt=0), name="positive")
+    return migrations.AddConstraint("Book", positive)
 
 
-@pytest.fixture
-def huge(books: Books, settings: Any) -> Books:
-    """The books, in a table that counts as larger than any limit."""
+def deploy_two_books_and_refuse_long_locks(books: Books, settings: Any) -> None:
+    """Deploy books with an integer ``n``, in a table too large for a long lock."""
     sequel = refer("shop.Book", null=True, db_column="sequel", db_constraint=False)
     books.deploy(n=IntegerField(null=True), sequel=sequel)
     books.insert(title="a", n=1, sequel=2)
     books.insert(title="b", n=2, sequel=None)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    return books
 
 
 @only_servers
-def test_long_lock_is_refused_before_anything_is_applied(huge: Books) -> None:
-    huge.add(ADD_STOCK)
-    huge.add(get_locking_operation(), atomic=False)
-    assert [step["migration"] for step in read_plan() if step["refused"]] == [
-        "shop.0003_step"
-    ]
-    with pytest.raises(
-        CommandError, match=r"(?s)0003_step\s+shop_book is locked.*--allow-long"
-    ):
-        migrate()
-    assert applied() == ["0001"]
-    [warning] = find_warnings(migrate("--allow-long-locks"), "long-lock")
-    assert "shop.0003_step" in warning
-    assert "shop_book is locked" in warning
-    huge.assert_same_as_django()
-
-
-@only_servers
-@pytest.mark.parametrize("limit", [None, 10**9, 0])
-def test_long_lock_is_accepted_by_the_limit_or_by_the_migration(
-    huge: Books, settings: Any, limit: int | None
+def test_long_lock_is_refused_before_anything_is_applied(
+    books: Books, settings: Any
 ) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
+    books.add(post_deploy_operation_with_long_lock(), name="lock", atomic=False)
+
+    assert [step["migration"] for step in read_plan() if step["refused"]] == [
+        "shop.0003_lock"
+    ]
+
+    with refused_with("long-lock") as error:
+        migrate()
+    error.match(r"(?s)0003_lock\s+shop_book is locked.*--allow-long")
+    assert applied() == ["0001"]
+
+    [warning] = find_warnings(migrate("--allow-long-locks"), "long-lock")
+    assert "shop.0003_lock" in warning
+    assert "shop_book is locked" in warning
+    books.assert_same_as_django()
+
+
+@only_servers
+@pytest.mark.parametrize(
+    ("limit", "allow_long_locks"), [(None, False), (10**9, False), (0, True)]
+)
+def test_long_lock_is_accepted_by_the_limit_or_by_the_migration(
+    books: Books, settings: Any, limit: int | None, allow_long_locks: bool
+) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
     settings.MIGRATION_LONG_LOCK_LIMIT = limit
-    huge.add(get_locking_operation(), atomic=False, allow_long_locks=limit == 0)
+    books.add(
+        post_deploy_operation_with_long_lock(),
+        atomic=False,
+        allow_long_locks=allow_long_locks,
+    )
+
     assert migrate().count("shop_book is locked") == 1
 
 
 @only_servers
-def test_pre_deploy_warns_of_a_postponed_long_lock(huge: Books) -> None:
-    huge.add(ADD_STOCK)
-    huge.add(get_locking_operation(), atomic=False)
+def test_pre_deploy_warns_of_a_postponed_long_lock(books: Books, settings: Any) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
+    books.add(post_deploy_operation_with_long_lock(), name="lock", atomic=False)
+
     for arguments in (["--pre-deploy", "--plan"], ["--pre-deploy"]):
         [warning] = find_warnings(migrate(*arguments), "long-lock")
         assert "After the rollout, shop_book is locked" in warning
-        assert find_places(warning, "warning", "long-lock") == ["shop.0003_step"]
+        assert find_places(warning, "warning", "long-lock") == ["shop.0003_lock"]
         assert "will refuse" in warning
     assert applied() == ["0001", "0002"]
 
 
 @pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
-def test_sqlite_is_exempt(huge: Books) -> None:
-    huge.add(ADD_CHECK, atomic=False)
+def test_sqlite_gets_no_warning_about_long_locks(books: Books, settings: Any) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
+    positive = CheckConstraint(condition=Q(n__gt=0), name="positive")
+    books.add(migrations.AddConstraint("Book", positive), atomic=False)
+
     assert not find_warnings(migrate())
 
 
 @only_postgresql
-def test_lock_of_another_table_is_long_while_its_transaction_scans(huge: Books) -> None:
-    huge.add(migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
+def test_lock_of_another_table_is_long_while_its_transaction_scans(
+    books: Books, settings: Any
+) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
+    books.add(migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
     migrate()
-    huge.add(
+    books.add(
         migrations.AddField("Shelf", "n", IntegerField(null=True)),
         migrations.RunSQL("DELETE FROM shop_book"),
     )
-    with pytest.raises(
-        CommandError, match="shop_shelf is locked while shop_book is scanned"
-    ):
+
+    with refused_with("long-lock") as error:
         migrate()
+
+    assert "shop_shelf is locked while shop_book is scanned" in str(error.value)
 
 
 @only_postgresql
 def test_longer_column_is_a_long_lock_if_its_check_is_validated_again(
-    huge: Books,
+    books: Books,
+    settings: Any,
 ) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
     execute("ALTER TABLE shop_book ADD CHECK (title <> '')")
-    huge.add(migrations.AlterField("Book", "title", char(30)))
-    with pytest.raises(CommandError, match="shop_book is locked while it is scanned"):
+    books.add(migrations.AlterField("Book", "title", char(30)))
+
+    with refused_with("long-lock") as error:
         migrate()
+
+    assert "shop_book is locked while it is scanned" in str(error.value)
 
 
 @only_postgresql
 def test_stalled_index_names_the_process_and_outlasts_the_timeouts(
-    huge: Books, monkeypatch: pytest.MonkeyPatch
+    books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A report's open transaction stalls a concurrent index build for three seconds.
+
+    That's longer than both of the session's timeouts, which mustn't cancel the build.
+    """
+    deploy_two_books_and_refuse_long_locks(books, settings)
     monkeypatch.setattr(progress, "POLL_SECONDS", 0.05)
     monkeypatch.setattr(output, "LOG_PROGRESS_EVERY", 0)
-    huge.add(ADD_INDEX)
+    books.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
     stdout = StringIO()
+
     with closing(connection.copy()) as report:
         report.inc_thread_sharing()
         cursor = report.cursor()
@@ -148,6 +174,7 @@ def test_stalled_index_names_the_process_and_outlasts_the_timeouts(
         execute("SET statement_timeout = '2s'; SET lock_timeout = '1s'")
         call_command("migrate", stdout=stdout)
         thread.join()
+
     assert stdout.getvalue().count(f"Process {process_id} has had it open") == 1
     assert "shop_book: waiting for old snapshots, " in stdout.getvalue()
     # The build was never started again.
@@ -161,13 +188,17 @@ class Terminal(StringIO):
 
 
 def test_terminal_gets_one_line_of_progress(
-    huge: Books, monkeypatch: pytest.MonkeyPatch
+    books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The progress bar is erased once the migration has finished."""
+    deploy_two_books_and_refuse_long_locks(books, settings)
     monkeypatch.setattr(output, "SHOW_PROGRESS_EVERY", 0)
-    huge.add(ADD_STOCK)
-    huge.add(Backfill("book", "stock", 1), atomic=False)
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
+    books.add(Backfill("book", "stock", 1), atomic=False)
     stdout = Terminal()
+
     call_command("migrate", stdout=stdout, no_color=True)
+
     assert (
         "  [2/2]  Applying shop.0003_step...\n"
         "    [--------------------] shop_book: 0 of 2 rows\r\x1b[K"
@@ -176,16 +207,20 @@ def test_terminal_gets_one_line_of_progress(
 
 
 @only_postgresql
-def test_index_on_an_expression_gets_statistics(huge: Books) -> None:
-    huge.add(migrations.AddIndex("Book", Index(Abs("n"), name="by_abs")))
+def test_index_on_an_expression_gets_statistics(books: Books, settings: Any) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
+    books.add(migrations.AddIndex("Book", Index(Abs("n"), name="by_abs")))
+
     migrate_as_planned(verbosity=0)
+
     assert query("SELECT attname FROM pg_stats WHERE tablename = 'by_abs'") == [
         ("abs",)
     ]
 
 
 @only_postgresql
-def test_long_lock_is_found_in_any_spelling(huge: Books) -> None:
+def test_long_lock_is_found_in_any_spelling(books: Books, settings: Any) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
     add_column = "ALTER TABLE shop_book ADD stock integer"
     operation_lists: list[list[Any]] = [
         [
@@ -213,7 +248,8 @@ def test_long_lock_is_found_in_any_spelling(huge: Books) -> None:
             )
         ],
     ]
+
     for operations in operation_lists:
-        huge.add(*operations)
+        books.add(*operations)
         assert any(step["refused"] for step in read_plan()), operations
-        huge.project.path("shop", f"{huge.count:04}_step").unlink()
+        books.delete("0002_step")

@@ -1,54 +1,51 @@
 """The plan, lock timeouts and ``check_migrations`` agree on what a ``RunSQL`` locks."""
 
 from contextlib import closing
-from io import StringIO
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
 from django.db import connection, migrations
 from django.db.models import IntegerField
 
+from syzygy import Stage
 from syzygy.database.backends.timeouts import LockNotGranted
 from tests.support.books import Books
-from tests.support.commands import migrate
+from tests.support.commands import migrate, run
+from tests.support.diagnostics import refused_with
 from tests.support.marks import copies_online, is_mariadb, only_mysql, only_postgresql
 from tests.support.planned import read_document, read_plan
 from tests.support.sql import applied, column, query
 
-ALTER = "ALTER TABLE shop_book"
-ADD_AND_VALIDATE = (
-    f"{ALTER} ADD CONSTRAINT c CHECK (n > 0) NOT VALID, VALIDATE CONSTRAINT c"
-)
 
-
-@pytest.fixture
-def huge(books: Books, settings: Any) -> Books:
-    """The books, in a table that counts as larger than any limit."""
+def deploy_two_books_and_refuse_long_locks(books: Books, settings: Any) -> None:
+    """Deploy books with an integer ``n``, in a table too large for a long lock."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    return books
 
 
 @only_postgresql
 @pytest.mark.parametrize(
     "sql",
     [
-        ADD_AND_VALIDATE,
-        f'{ALTER} ADD "concurrently" integer',
+        "ALTER TABLE shop_book ADD CONSTRAINT c CHECK (n > 0) NOT VALID, "
+        "VALIDATE CONSTRAINT c",
+        'ALTER TABLE shop_book ADD "concurrently" integer',
         "DO $$ BEGIN PERFORM 1; END $$; CLUSTER shop_book USING shop_book_pkey",
-        rf"SELECT E'\''; {ALTER} ADD x text DEFAULT ''",
+        r"SELECT E'\''; ALTER TABLE shop_book ADD x text DEFAULT ''",
         "VACUUM FULL shop_book",
     ],
 )
 def test_statement_that_blocks_clients_has_a_lock_timeout(
-    huge: Books, monkeypatch: pytest.MonkeyPatch, sql: str
+    books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch, sql: str
 ) -> None:
+    """``migrate`` gives up while a client is reading, and succeeds once it has gone."""
+    deploy_two_books_and_refuse_long_locks(books, settings)
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
-    huge.add(migrations.RunSQL(sql), atomic=False, allow_long_locks=True)
+    books.add(migrations.RunSQL(sql), atomic=False, allow_long_locks=True)
+
     with closing(connection.copy()) as client, client.cursor() as cursor:
         # Without a lock timeout, the migration gets its lock after this time.
         cursor.execute("SET idle_in_transaction_session_timeout = '20s'")
@@ -56,6 +53,7 @@ def test_statement_that_blocks_clients_has_a_lock_timeout(
         with pytest.raises(LockNotGranted):
             migrate()
     migrate()
+
     assert applied() == ["0001", "0002"]
     assert query("SHOW lock_timeout") == [("0",)]
 
@@ -64,25 +62,40 @@ def test_statement_that_blocks_clients_has_a_lock_timeout(
 @pytest.mark.parametrize(
     "sql",
     [
-        f"-- It's midnight.\n{ALTER} ADD d date DEFAULT date_trunc('day', now());",
-        f"/* a /* nested */ one's */ {ALTER} ADD x text DEFAULT lower('A; -- B')",
-        rf"{ALTER} ADD x text DEFAULT lower('\'); {ALTER} ADD y int DEFAULT abs(1 # 2)",
-        f"DO $$ BEGIN IF true THEN {ALTER} ADD x text DEFAULT lower('THEN'); "
+        "-- It's midnight.\n"
+        "ALTER TABLE shop_book ADD d date DEFAULT date_trunc('day', now());",
+        "/* a /* nested */ one's */ "
+        "ALTER TABLE shop_book ADD x text DEFAULT lower('A; -- B')",
+        r"ALTER TABLE shop_book ADD x text DEFAULT lower('\'); "
+        "ALTER TABLE shop_book ADD y int DEFAULT abs(1 # 2)",
+        "DO $$ BEGIN IF true THEN "
+        "ALTER TABLE shop_book ADD x text DEFAULT lower('THEN'); "
         "END IF; END $$",
         "/* a /* nested */ comment */ CREATE INDEX CONCURRENTLY ON shop_book (n)",
     ],
 )
-def test_strings_and_comments_make_no_long_lock(huge: Books, sql: str) -> None:
-    huge.add(migrations.RunSQL(sql), atomic=False)
+def test_strings_and_comments_make_no_long_lock(
+    books: Books, settings: Any, sql: str
+) -> None:
+    """These statements are all harmless, as long as they're parsed correctly."""
+    deploy_two_books_and_refuse_long_locks(books, settings)
+    books.add(migrations.RunSQL(sql), atomic=False)
+
     migrate()
+
     assert applied() == ["0001", "0002"]
 
 
 @only_mysql
-def test_strings_and_comments_of_mysql_make_no_long_lock(huge: Books) -> None:
-    sql = f"# It's new.\n{ALTER} ADD x char(9) DEFAULT 'it\\'s; #1'"
-    huge.add(migrations.RunSQL([sql]))
+def test_strings_and_comments_of_mysql_make_no_long_lock(
+    books: Books, settings: Any
+) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
+    sql = "# It's new.\nALTER TABLE shop_book ADD x char(9) DEFAULT 'it\\'s; #1'"
+    books.add(migrations.RunSQL([sql]))
+
     migrate()
+
     assert query("SELECT DISTINCT x FROM shop_book") == [("it's; #1",)]
 
 
@@ -90,88 +103,130 @@ def test_strings_and_comments_of_mysql_make_no_long_lock(huge: Books) -> None:
 @pytest.mark.parametrize(
     "sql",
     [
-        f"{ALTER} ADD x int; DO $$ BEGIN EXECUTE 'UPDATE shop_book SET x = 1'; END $$",
-        f"DO $$BEGIN {ALTER} ALTER n TYPE bigint; END$$",
+        "ALTER TABLE shop_book ADD x int; "
+        "DO $$ BEGIN EXECUTE 'UPDATE shop_book SET x = 1'; END $$",
+        "DO $$BEGIN ALTER TABLE shop_book ALTER n TYPE bigint; END$$",
         "CREATE TRIGGER t BEFORE UPDATE ON shop_book FOR EACH ROW EXECUTE FUNCTION "
         "suppress_redundant_updates_trigger(); CREATE INDEX ON shop_book (n)",
     ],
 )
-def test_long_lock_is_found_anywhere_in_a_script(huge: Books, sql: str) -> None:
-    huge.add(migrations.RunSQL(sql))
-    with pytest.raises(CommandError, match="shop_book is locked while it is"):
+def test_long_lock_is_found_anywhere_in_a_script(
+    books: Books, settings: Any, sql: str
+) -> None:
+    deploy_two_books_and_refuse_long_locks(books, settings)
+    books.add(migrations.RunSQL(sql))
+
+    with refused_with("long-lock") as error:
         migrate()
+
+    assert "shop_book is locked while it is" in str(error.value)
 
 
 @pytest.mark.parametrize(
     "sql",
     [
-        pytest.param(ADD_AND_VALIDATE, marks=only_postgresql),
         pytest.param(
-            ADD_AND_VALIDATE.replace(",", f"; {ALTER}"), marks=only_postgresql
+            "ALTER TABLE shop_book ADD CONSTRAINT c CHECK (n > 0) NOT VALID, "
+            "VALIDATE CONSTRAINT c",
+            marks=only_postgresql,
         ),
-        pytest.param(f"{ALTER} MODIFY n bigint", marks=only_mysql),
+        pytest.param(
+            "ALTER TABLE shop_book ADD CONSTRAINT c CHECK (n > 0) NOT VALID; "
+            "ALTER TABLE shop_book VALIDATE CONSTRAINT c",
+            marks=only_postgresql,
+        ),
+        pytest.param("ALTER TABLE shop_book MODIFY n bigint", marks=only_mysql),
     ],
 )
 def test_check_migrations_warns_of_the_long_lock_that_migrate_refuses(
-    huge: Books, sql: str
+    books: Books, settings: Any, sql: str
 ) -> None:
-    huge.add(migrations.RunSQL(sql, ""))
-    if copies_online():
+    deploy_two_books_and_refuse_long_locks(books, settings)
+    books.add(migrations.RunSQL(sql, ""))
+
+    if copies_online():  # MariaDB 11.2 and later
         assert "is locked" not in migrate()
     else:
-        with pytest.raises(CommandError, match="shop_book is locked while it is"):
+        with refused_with("long-lock") as error:
             migrate()
+        assert "shop_book is locked while it is" in str(error.value)
+
     # An applied migration has no plan, so its locks are estimated from its text.
     migrate("--allow-long-locks")
-    stdout = StringIO()
-    call_command("check_migrations", "--all", stdout=stdout)
-    assert "This can lock shop_book for a long time" in stdout.getvalue()
+    report = run("check_migrations", "--all")
 
-
-LAST = "WITH last_book AS (SELECT 2 AS id)"
-IS_LAST = "WHERE id IN (SELECT id FROM last_book)"
-MERGE = "MERGE INTO shop_book USING (SELECT 2 AS k) s ON id = k WHEN MATCHED THEN"
-
-
-def assert_plan_tells_whether_rows_are_deleted(books: Books, sql: str) -> None:
-    books.deploy()
-    books.insert(title="a")
-    books.insert(title="b")
-    books.add(migrations.RunSQL([sql], ""), stage="post_deploy")
-    [postponed] = read_document("--pre-deploy")["postponed"]
-    has_destructive_step = any(step["destructive"] for step in read_plan())
-    migrate()
-    has_deleted = column("id") != [1, 2]
-    assert postponed["destructive"] == has_destructive_step == has_deleted
+    assert "This can lock shop_book for a long time" in report
 
 
 @pytest.mark.parametrize(
-    "sql",
+    ("statement", "deletes_rows"),
     [
-        f"{LAST} DELETE FROM shop_book {IS_LAST}",
-        f"{LAST} -- Why.\ndelete from shop_book {IS_LAST}",
-        f"{LAST} UPDATE shop_book SET title = '(DELETE FROM me)' {IS_LAST}",
-        f"{LAST} SELECT id AS deleted FROM last_book /* DELETE */",
+        ("DELETE FROM shop_book WHERE id IN (SELECT id FROM last_book)", True),
+        ("-- Why.\ndelete from shop_book WHERE id IN (SELECT id FROM last_book)", True),
+        (
+            "UPDATE shop_book SET title = '(DELETE FROM me)' "
+            "WHERE id IN (SELECT id FROM last_book)",
+            False,
+        ),
+        ("SELECT id AS deleted FROM last_book /* DELETE */", False),
     ],
 )
-def test_delete_after_with_is_destructive(books: Books, sql: str) -> None:
+def test_statement_after_with_is_destructive_if_it_deletes(
+    books: Books, statement: str, deletes_rows: bool
+) -> None:
     if is_mariadb():
         pytest.skip("MariaDB has WITH only for SELECT.")
-    assert_plan_tells_whether_rows_are_deleted(books, sql)
+    sql = f"WITH last_book AS (SELECT 2 AS id) {statement}"
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
+    books.add(migrations.RunSQL([sql], ""), stage=Stage.POST_DEPLOY)
+
+    [postponed] = read_document("--pre-deploy")["postponed"]
+    steps = read_plan()
+    migrate()
+
+    assert postponed["destructive"] == deletes_rows
+    assert any(step["destructive"] for step in steps) == deletes_rows
+    assert (column("id") != [1, 2]) == deletes_rows
 
 
 @only_postgresql
 @pytest.mark.parametrize(
-    "sql",
+    ("sql", "deletes_rows"),
     [
-        "WITH gone AS (DELETE FROM shop_book RETURNING id) SELECT id FROM gone",
-        "DO $$ BEGIN EXECUTE 'DELETE FROM shop_book'; END $$",
-        f"{MERGE} DELETE",
-        f"{MERGE} UPDATE SET title = 'DELETE'",
-        "CREATE TABLE loan (book bigint REFERENCES shop_book ON DELETE CASCADE)",
+        ("WITH gone AS (DELETE FROM shop_book RETURNING id) SELECT id FROM gone", True),
+        ("DO $$ BEGIN EXECUTE 'DELETE FROM shop_book'; END $$", True),
+        (
+            "MERGE INTO shop_book USING (SELECT 2 AS k) s ON id = k "
+            "WHEN MATCHED THEN DELETE",
+            True,
+        ),
+        (
+            "MERGE INTO shop_book USING (SELECT 2 AS k) s ON id = k "
+            "WHEN MATCHED THEN UPDATE SET title = 'DELETE'",
+            False,
+        ),
+        (
+            "CREATE TABLE loan (book bigint REFERENCES shop_book ON DELETE CASCADE)",
+            False,
+        ),
     ],
 )
-def test_delete_inside_a_statement_is_destructive(books: Books, sql: str) -> None:
+def test_statement_that_contains_delete_is_destructive_if_it_deletes(
+    books: Books, sql: str, deletes_rows: bool
+) -> None:
     if "MERGE" in sql and connection.get_database_version() < (15,):
         pytest.skip("MERGE needs PostgreSQL 15.")
-    assert_plan_tells_whether_rows_are_deleted(books, sql)
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
+    books.add(migrations.RunSQL([sql], ""), stage=Stage.POST_DEPLOY)
+
+    [postponed] = read_document("--pre-deploy")["postponed"]
+    steps = read_plan()
+    migrate()
+
+    assert postponed["destructive"] == deletes_rows
+    assert any(step["destructive"] for step in steps) == deletes_rows
+    assert (column("id") != [1, 2]) == deletes_rows
