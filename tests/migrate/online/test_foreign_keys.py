@@ -1,4 +1,4 @@
-"""The foreign key of a new column is added separately, and ends as Django leaves it."""
+"""A new column's foreign key is added separately, with the same result as Django's."""
 
 from __future__ import annotations
 
@@ -16,34 +16,59 @@ from tests.support.planned import migrate_as_planned
 pytestmark = only_postgresql
 
 
-def alter_shelf(to: str, **options: Any) -> migrations.AlterField:
-    return migrations.AlterField("Book", "shelf", refer(to, null=True, **options))
-
-
-LATER_OPERATIONS: dict[str, list[Any]] = {
-    "target field renamed": [migrations.RenameField("Shelf", "id", "number")],
-    "target model renamed": [migrations.RenameModel("Shelf", "Rack")],
-    "field renamed": [migrations.RenameField("Book", "shelf", "place")],
-    "table renamed": [
-        migrations.AlterModelTable("Book", "shop_tome"),
-        migrations.RenameField("Shelf", "id", "number"),
-        migrations.AlterModelTable("Book", None),
+@pytest.mark.parametrize(
+    "later_operations",
+    [
+        pytest.param(
+            [migrations.RenameField("Shelf", "id", "number")], id="target field renamed"
+        ),
+        pytest.param(
+            [migrations.RenameModel("Shelf", "Rack")], id="target model renamed"
+        ),
+        pytest.param(
+            [migrations.RenameField("Book", "shelf", "place")], id="field renamed"
+        ),
+        pytest.param(
+            [
+                migrations.AlterModelTable("Book", "shop_tome"),
+                migrations.RenameField("Shelf", "id", "number"),
+                migrations.AlterModelTable("Book", None),
+            ],
+            id="table renamed",
+        ),
+        pytest.param(
+            [
+                migrations.AlterField(
+                    "Book", "shelf", refer("shop.Shelf", null=True, default=1)
+                ),
+                migrations.AlterField("Book", "shelf", refer("shop.Book", null=True)),
+            ],
+            id="other target",
+        ),
+        pytest.param(
+            [
+                migrations.AlterField(
+                    "Book", "shelf", refer("shop.Shelf", null=True, db_constraint=False)
+                )
+            ],
+            id="no constraint",
+        ),
+        pytest.param(
+            [migrations.AlterField("Book", "shelf", BigIntegerField(null=True))],
+            id="no relation",
+        ),
     ],
-    "other target": [alter_shelf("shop.Shelf", default=1), alter_shelf("shop.Book")],
-    "no constraint": [alter_shelf("shop.Shelf", db_constraint=False)],
-    "no relation": [migrations.AlterField("Book", "shelf", BigIntegerField(null=True))],
-}
-
-
-@pytest.mark.parametrize("case", LATER_OPERATIONS)
+)
 def test_migration_changes_the_foreign_key_that_it_has_added(
-    books: Books, case: str
+    books: Books, later_operations: list[Any]
 ) -> None:
     books.add(migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
     addition = migrations.AddField("Book", "shelf", refer("shop.Shelf", null=True))
-    books.add(addition, *LATER_OPERATIONS[case])
+    books.add(addition, *later_operations)
+
     migrate_as_planned(verbosity=0)
+
     books.assert_same_as_django()

@@ -17,36 +17,50 @@ pytestmark = only_postgresql
 
 
 @pytest.fixture
-def shop(books: Books) -> Iterator[Books]:
-    """The search path has a second schema, as that of a tenant has."""
+def large_books_with_shared_schema(books: Books) -> Iterator[None]:
+    """Deploy a large table, and add "shared" to the search path as a tenant has it."""
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
-    books.add(migrations.AddField("Book", "code", char(null=True, unique=True)))
     execute("CREATE SCHEMA shared; SET search_path = public, shared")
-    yield books
+    yield
     execute("DROP SCHEMA shared CASCADE")
 
 
-def test_name_in_another_schema_is_not_taken(shop: Books) -> None:
+@pytest.mark.usefixtures("large_books_with_shared_schema")
+def test_name_in_another_schema_is_not_taken(books: Books) -> None:
+    """The other schema's constraint is also called "shop_book_code_key"."""
+    books.add(migrations.AddField("Book", "code", char(null=True, unique=True)))
     execute("CREATE TABLE shared.shop_book (code text UNIQUE)")
+
     migrate_as_planned()
-    shop.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
-def test_name_in_the_same_schema_is_taken(shop: Books) -> None:
-    shop.execute_in_both("CREATE SEQUENCE shop_book_code_key")
+@pytest.mark.usefixtures("large_books_with_shared_schema")
+def test_name_in_the_same_schema_is_taken(books: Books) -> None:
+    """A sequence has the constraint's usual name, so it needs a different one."""
+    books.add(migrations.AddField("Book", "code", char(null=True, unique=True)))
+    books.execute_in_both("CREATE SEQUENCE shop_book_code_key")
+
     migrate_as_planned()
-    shop.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
-def test_long_names_are_shortened_and_numbered(shop: Books) -> None:
+@pytest.mark.usefixtures("large_books_with_shared_schema")
+def test_long_names_are_shortened_and_numbered(books: Books) -> None:
+    """The two names only differ in a letter that PostgreSQL cuts off."""
+    books.add(migrations.AddField("Book", "code", char(null=True, unique=True)))
     names = [f"{'identifier_' * 5}{letter}" for letter in "ab"]
-    shop.add(
+    books.add(
         *[
             migrations.AddField("Book", name, char(null=True, unique=True))
             for name in names
         ]
     )
+
     migrate_as_planned()
-    shop.assert_same_as_django()
+
+    books.assert_same_as_django()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-
 import pytest
 from django.db import migrations
 from django.db.models import (
@@ -25,20 +23,21 @@ from tests.support.marks import only_postgresql, only_servers
 from tests.support.planned import migrate_as_planned
 from tests.support.sql import column
 
-TEXT = "100% 'a' %s %% %(name)s"
-HAS_PERCENT = Q(title__startswith="%") | ~Q(title=TEXT)
+TEXT_WITH_PERCENT_SIGNS = "100% 'a' %s %% %(name)s"
 
 
 @only_servers
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        (IntegerField(null=True), char(50, default=TEXT)),
+        (IntegerField(null=True), char(50, default=TEXT_WITH_PERCENT_SIGNS)),
         # On MySQL, Django itself fails at the percent sign of this default.
         pytest.param(
-            char(9, null=True), char(50, db_default=TEXT), marks=only_postgresql
+            char(9, null=True),
+            char(50, db_default=TEXT_WITH_PERCENT_SIGNS),
+            marks=only_postgresql,
         ),
-        (TextField(null=True), TextField(default=TEXT)),
+        (TextField(null=True), TextField(default=TEXT_WITH_PERCENT_SIGNS)),
         # Without a default, Django sets "" in the same statement as NOT NULL.
         (char(9, null=True), char(9, blank=True)),
         (char(9, null=True), char(50, blank=True)),
@@ -48,11 +47,14 @@ HAS_PERCENT = Q(title__startswith="%") | ~Q(title=TEXT)
 def test_altered_column_is_the_same_as_with_django(
     books: Books, old: Field, new: Field
 ) -> None:
+    # A NULL can only be replaced if the new field has a default.
     has_default = new.has_default() or new.has_db_default()
     books.deploy("'a', 1", "'b', NULL" if has_default else "'b', 3", n=old)
     books.count_as_large()
     books.add(migrations.AlterField("Book", "n", new))
+
     migrate_as_planned("--verbosity=0")
+
     books.assert_same_as_django()
 
 
@@ -63,6 +65,7 @@ def test_timestamp_becomes_required_without_a_scan_under_the_lock(books: Books) 
     books.insert(title="a", at="2020-01-01 12:00Z")
     books.count_as_large()
     books.add(migrations.AlterField("Book", "at", DateTimeField(auto_now_add=True)))
+
     assert "Validating constraint at IS NOT NULL" in migrate()
     books.assert_same_as_django()
 
@@ -72,18 +75,23 @@ def test_percent_signs_stay_in_indexes_and_constraints(books: Books) -> None:
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
-    unique = UniqueConstraint(fields=["title"], condition=HAS_PERCENT, name="one")
+    condition = Q(title__startswith="%") | ~Q(title=TEXT_WITH_PERCENT_SIGNS)
+    unique = UniqueConstraint(fields=["title"], condition=condition, name="one")
     books.add(
-        migrations.AddField("Book", "code", char(50, default=TEXT, db_index=True)),
+        migrations.AddField(
+            "Book", "code", char(50, default=TEXT_WITH_PERCENT_SIGNS, db_index=True)
+        ),
         migrations.AddIndex(
-            "Book", Index(fields=["code"], condition=HAS_PERCENT, name="some")
+            "Book", Index(fields=["code"], condition=condition, name="some")
         ),
         migrations.AddConstraint(
-            "Book", CheckConstraint(condition=HAS_PERCENT, name="fine")
+            "Book", CheckConstraint(condition=condition, name="fine")
         ),
         migrations.AddConstraint("Book", unique),
     )
+
     migrate_as_planned("--verbosity=0")
+
     books.assert_same_as_django()
 
 
@@ -100,8 +108,10 @@ def test_prebuilt_column_is_not_reused_with_another_default(books: Books) -> Non
         pytest.raises(KeyboardInterrupt),
     ):
         migrate()
-    path = books.project.path("shop", "0002_step")
-    path.write_text(path.read_text().replace("db_default=1", "db_default=22"))
-    del sys.modules[f"{books.project.packages['shop']}.0002_step"]
+
+    books.correct(
+        migrations.AddField("Book", "n", IntegerField(db_default=22, db_index=True))
+    )
     migrate()
+
     assert column("n") == [22]
