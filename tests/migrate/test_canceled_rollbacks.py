@@ -13,15 +13,14 @@ from tests.support.diagnostics import read_warnings, refused_with
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute
 
-CANCELED = "warning: This command has canceled an unfinished rollback."
+CANCELED_ROLLBACK_WARNING = "warning: This command has canceled an unfinished rollback."
 both_kinds_of_rollback = pytest.mark.parametrize(
     "target", [["--rollback-to", "v1"], ["shop", "0001_step"]], ids=["release", "app"]
 )
 
 
-@pytest.fixture
-def deployed(books: Books) -> Books:
-    """Release v1 had "pages". The live release has replaced it with "total"."""
+def deploy_v1_then_replace_pages_with_total(books: Books) -> None:
+    """Deploy release "v1", then a release with 0002_total and 0003_remove_pages."""
     with override_settings(MIGRATION_RELEASE="v1"):
         books.deploy(pages=models.IntegerField(default=0, db_index=True))
     books.insert(title="Emma", pages=474)
@@ -29,10 +28,9 @@ def deployed(books: Books) -> Books:
     books.add(migrations.AddField("Book", "total", total), name="total")
     books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
     roll_out()
-    return books
 
 
-def read_commands(output: str) -> list[list[str]]:
+def read_suggested_commands(output: str) -> list[list[str]]:
     """Return the commands that the warnings show on lines of their own."""
     lines = [line.strip() for line in read_warnings(output).splitlines()]
     return [shlex.split(line) for line in lines if line.startswith("migrate ")]
@@ -45,18 +43,24 @@ def read_commands(output: str) -> list[list[str]]:
     ids=str,
 )
 def test_printed_commands_roll_back_again(
-    deployed: Books, target: list[str], forward: list[str]
+    books: Books, target: list[str], forward: list[str]
 ) -> None:
+    """A forward ``migrate`` cancels the rollback after its first command.
+
+    The table starts with one book. Restoring ``pages`` gives that book the default of
+    0, as it does the book that the new release inserts.
+    """
+    deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", *target)
 
     output = migrate(*forward)
-    first, second = read_commands(output)
+    first, second = read_suggested_commands(output)
     run(*first)
     execute("INSERT INTO shop_book (title, pages) VALUES ('From the old release', 7)")
     execute("INSERT INTO shop_book (title, total) VALUES ('From the new release', 2)")
     run(*second)
 
-    assert output.count(CANCELED) == 1
+    assert output.count(CANCELED_ROLLBACK_WARNING) == 1
     assert first == ["migrate", "--pre-deploy", *target]
     assert second == ["migrate", *target]
     assert applied() == ["0001"]
@@ -66,12 +70,13 @@ def test_printed_commands_roll_back_again(
 
 @both_kinds_of_rollback
 def test_printed_commands_also_roll_back_the_release_that_canceled(
-    deployed: Books, target: list[str]
+    books: Books, target: list[str]
 ) -> None:
+    deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", *target)
-    deployed.add(migrations.AddField("Book", "blurb", models.TextField(null=True)))
+    books.add(migrations.AddField("Book", "blurb", models.TextField(null=True)))
 
-    first, second = read_commands(migrate("--pre-deploy"))
+    first, second = read_suggested_commands(migrate("--pre-deploy"))
     run(*first)
     run(*second)
 
@@ -80,18 +85,20 @@ def test_printed_commands_also_roll_back_the_release_that_canceled(
 
 
 @both_kinds_of_rollback
-def test_only_the_command_that_cancels_says_so(
-    deployed: Books, target: list[str]
-) -> None:
+def test_only_the_command_that_cancels_says_so(books: Books, target: list[str]) -> None:
+    """Deploying again cancels a rollback whose second command hasn't run."""
+    deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", *target)
 
-    assert CANCELED in migrate("--pre-deploy")
-    assert CANCELED not in migrate("--pre-deploy") + migrate()
+    assert CANCELED_ROLLBACK_WARNING in migrate("--pre-deploy")
+    assert CANCELED_ROLLBACK_WARNING not in migrate("--pre-deploy") + migrate()
 
 
-def test_command_that_fails_after_canceling_still_says_so(deployed: Books) -> None:
+def test_command_that_fails_after_canceling_still_says_so(books: Books) -> None:
+    """The new migration fails because there's no "shelf" table."""
+    deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", "--rollback-to", "v1")
-    deployed.project.add(
+    books.project.add(
         "press",
         "0001_empty_shelf",
         [migrations.RunSQL("DELETE FROM shelf", migrations.RunSQL.noop)],
@@ -100,41 +107,46 @@ def test_command_that_fails_after_canceling_still_says_so(deployed: Books) -> No
 
     output = run("migrate", "--pre-deploy", status=1)
 
-    assert CANCELED in output
+    assert CANCELED_ROLLBACK_WARNING in output
     with refused_with("stale-rollback"):
         migrate("--rollback-to", "v1")
 
 
-def test_refused_command_cancels_nothing(deployed: Books) -> None:
+def test_refused_command_cancels_nothing(books: Books) -> None:
+    """``--pre-deploy`` refuses to rename a column, so the rollback can finish."""
+    deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", "--rollback-to", "v1")
-    deployed.add(migrations.RenameField("Book", "title", "name"))
+    books.add(migrations.RenameField("Book", "title", "name"))
 
     output = run("migrate", "--pre-deploy", status=1)
     migrate("--rollback-to", "v1")
 
-    assert CANCELED not in output
+    assert CANCELED_ROLLBACK_WARNING not in output
     assert applied() == ["0001"]
 
 
 @both_kinds_of_rollback
-def test_old_release_cancels_nothing(deployed: Books, target: list[str]) -> None:
+def test_old_release_cancels_nothing(books: Books, target: list[str]) -> None:
+    deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", *target)
-    deployed.delete("0002_total", "0003_remove_pages")
+    books.delete("0002_total", "0003_remove_pages")
 
-    assert CANCELED not in migrate("--pre-deploy") + migrate()
+    assert CANCELED_ROLLBACK_WARNING not in migrate("--pre-deploy") + migrate()
     assert shlex.join(["migrate", *target]) in read_status()["next"]
 
 
-def test_old_release_says_so_if_it_cancels_by_naming_a_target(deployed: Books) -> None:
+def test_old_release_says_so_if_it_cancels_by_naming_a_target(books: Books) -> None:
+    deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", "--rollback-to", "v1")
-    deployed.delete("0002_total", "0003_remove_pages")
+    books.delete("0002_total", "0003_remove_pages")
 
-    assert CANCELED in migrate("shop", "0001")
+    assert CANCELED_ROLLBACK_WARNING in migrate("shop", "0001")
     assert "--rollback-to v1" not in read_status()["next"]
 
 
 @both_kinds_of_rollback
-def test_previews_cancel_nothing(deployed: Books, target: list[str]) -> None:
+def test_previews_cancel_nothing(books: Books, target: list[str]) -> None:
+    deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", *target)
 
     output = migrate("--plan") + migrate("--pre-deploy", "--plan")
@@ -146,12 +158,13 @@ def test_previews_cancel_nothing(deployed: Books, target: list[str]) -> None:
 
 
 @both_kinds_of_rollback
-def test_finished_rollback_is_not_canceled(deployed: Books, target: list[str]) -> None:
+def test_finished_rollback_is_not_canceled(books: Books, target: list[str]) -> None:
+    deploy_v1_then_replace_pages_with_total(books)
     output = migrate("--pre-deploy", *target) + migrate("--pre-deploy", *target)
     output += migrate(*target) + migrate(*target)
     output += migrate("--pre-deploy") + migrate()
 
-    assert CANCELED not in output
+    assert CANCELED_ROLLBACK_WARNING not in output
 
 
 def test_second_command_with_nothing_to_unapply_cancels_nothing(books: Books) -> None:
@@ -160,17 +173,19 @@ def test_second_command_with_nothing_to_unapply_cancels_nothing(books: Books) ->
     roll_out()
     migrate("--pre-deploy", "shop", "0001")
 
-    assert CANCELED not in migrate("shop", "0001")
+    assert CANCELED_ROLLBACK_WARNING not in migrate("shop", "0001")
 
 
-def test_other_app_does_not_cancel_the_rollback_of_one_app(deployed: Books) -> None:
+def test_other_app_does_not_cancel_the_rollback_of_one_app(books: Books) -> None:
+    deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", "shop", "0001")
-    deployed.project.add("press", "0001_nothing", [])
+    books.project.add("press", "0001_nothing", [])
 
-    assert CANCELED not in migrate("--pre-deploy", "press")
+    assert CANCELED_ROLLBACK_WARNING not in migrate("--pre-deploy", "press")
 
 
 def test_printed_commands_keep_the_database_the_label_and_fake(books: Books) -> None:
+    """Deploying again cancels a faked rollback of the "other" database."""
     books.deploy()
     with override_settings(MIGRATION_RELEASE="spring sale"):
         migrate("--database", "other")
@@ -180,7 +195,9 @@ def test_printed_commands_keep_the_database_the_label_and_fake(books: Books) -> 
     arguments = ["--rollback-to", "spring sale", "--fake", "--database", "other"]
     migrate("--pre-deploy", *arguments)
 
-    first, second = read_commands(migrate("--pre-deploy", "--database", "other"))
+    first, second = read_suggested_commands(
+        migrate("--pre-deploy", "--database", "other")
+    )
     run(*first)
     run(*second)
 

@@ -1,4 +1,7 @@
-"""Only the live release passes the lock, and only a newer release's --pre-deploy."""
+"""The live release can skip the migration lock during a newer ``--pre-deploy``.
+
+Every other command has to wait for the lock.
+"""
 
 import re
 import shutil
@@ -10,6 +13,7 @@ import pytest
 from django.db import connection, migrations
 from django.db.models import IntegerField, UUIDField
 
+from syzygy import Stage
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
 from tests.support import ROOT
@@ -21,9 +25,8 @@ from tests.support.processes import MANAGE, wait_until
 from tests.support.rollbacks import old_release
 from tests.support.sql import applied, column, execute, query
 
-PASSES = "No need to keep waiting"
-# A command that looks at the journal at once, and exits with 9 if it keeps waiting.
-IMPATIENT = """
+# Run manage.py without any delays, and exit with status 9 if it keeps waiting.
+IMPATIENT_MANAGE_PY = """
 import os, runpy
 from syzygy.database.journal import migration_lock
 from syzygy.migrate import lock_bypass
@@ -36,8 +39,8 @@ lock_bypass.LockWatcher.can_pass = lambda self: (
 )
 runpy.run_path({manage!r}, run_name="__main__")
 """
-# Planning fails as it can if a column appears between two queries of the catalog.
-FAILING_PLAN = """
+# Make planning fail, as it can if a column appears between two catalog queries.
+MAKE_PLANNING_FAIL = """
 from syzygy.management.migrate_handler import MigrateHandler
 
 MigrateHandler._has_nothing_to_do = lambda self: {}["token"]
@@ -46,149 +49,170 @@ batches: list[None] = []
 
 
 def stall_after_one_batch(connection: Any) -> float:
-    """Run one batch, and let the others take for ever."""
+    """Let a backfill run one batch, and then pause it indefinitely."""
     batches.append(None)
     return 0.05 if len(batches) > 1 else 0
 
 
-def deploy_books(books: Books, count: int) -> None:
-    """Deploy the old release, whose migrations are then in the package "old"."""
-    books.deploy(*["'a', 1"] * count, pages=IntegerField(default=1))
+def deploy_old_release(books: Books, rows: int) -> None:
+    """Deploy books with ``pages``, and copy the migrations to the package "old"."""
+    books.deploy(*["'a', 1"] * rows, pages=IntegerField(default=1))
     folder = books.project.path("shop", "").parent
     shutil.copytree(folder, books.project.folder / "old")
 
 
-def add_tokens(books: Books) -> None:
-    """Deploy the old release, and write a migration that fills a column early."""
-    deploy_books(books, 1)
-    books.add(
-        migrations.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True))
-    )
+def skips_lock(books: Books, *arguments: str, release: str, preamble: str = "") -> bool:
+    """Return whether ``migrate`` succeeds while another process holds the lock.
 
-
-def add_backfill(books: Books) -> None:
-    books.add(migrations.AddField("Book", "place", IntegerField(null=True)))
-    books.add(Backfill("Book", "place", 7), atomic=False)
-    books.add(migrations.RemoveField("Book", "pages"))
-
-
-def passes(books: Books, *arguments: str, is_old: bool, preamble: str = "") -> bool:
-    """Return whether a command succeeds, although this process has the lock."""
+    It runs in a new process, with the code of the "old" or the "new" ``release``.
+    """
     script = books.project.folder / "impatient.py"
-    script.write_text(preamble + IMPATIENT.format(manage=MANAGE))
+    script.write_text(preamble + IMPATIENT_MANAGE_PY.format(manage=MANAGE))
     environment = {"SYZYGY_TEST_APPS": "syzygy tests.shop"}
-    if is_old:
+    if release == "old":
         environment["SYZYGY_TEST_MIGRATIONS"] = '{"shop": "old"}'
     done = books.project.run("migrate", *arguments, script=str(script), **environment)
-    assert done.returncode == 9 or PASSES in done.stdout, done.stderr
+    assert done.returncode == 9 or "No need to keep waiting" in done.stdout, done.stderr
     return done.returncode == 0
 
 
-def find_passing(books: Books, *arguments: str) -> list[set[str]]:
-    """Run a command, and return who passes it at each of its lasting changes."""
-    commands = {
-        "old pre": ["--pre-deploy"],
-        "old post": [],
-        "new pre": ["--pre-deploy"],
-        "new post": [],
-    }
-    passing = []
+def find_commands_that_skip_lock(books: Books, *arguments: str) -> list[set[str]]:
+    """Run ``migrate``, trying both releases' commands before each change to the table.
 
-    def arrive(run: Any, sql: str, *others: Any) -> Any:
+    Return the commands that skipped the lock, with one set for each change.
+    """
+    commands = {
+        "old: migrate --pre-deploy": ("old", ["--pre-deploy"]),
+        "old: migrate": ("old", []),
+        "new: migrate --pre-deploy": ("new", ["--pre-deploy"]),
+        "new: migrate": ("new", []),
+    }
+    own_table_locks = (
+        "SELECT 1 FROM pg_locks "
+        "WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock'"
+    )
+    skipping = []
+
+    def try_commands(run: Any, sql: str, *others: Any) -> Any:
         is_change = re.match(r"(ALTER|CREATE|DROP|UPDATE)\b.*shop_book\b", sql)
-        # On PostgreSQL, even a plan has to wait for the lock of an altered table.
-        if is_change and not (VENDOR == "postgresql" and query(OWN_LOCKS)):
-            passing.append(
+        # On PostgreSQL, even planning has to wait for the lock on an altered table.
+        if is_change and not (VENDOR == "postgresql" and query(own_table_locks)):
+            skipping.append(
                 {
                     name
-                    for name, options in commands.items()
-                    if passes(books, *options, is_old=name.startswith("old"))
+                    for name, (release, options) in commands.items()
+                    if skips_lock(books, *options, release=release)
                 }
             )
         return run(sql, *others)
 
-    with connection.execute_wrapper(arrive):
+    with connection.execute_wrapper(try_commands):
         migrate(*arguments)
-    assert passing
-    return passing
-
-
-OWN_LOCKS = (
-    "SELECT 1 FROM pg_locks "
-    "WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock'"
-)
+    assert skipping
+    return skipping
 
 
 @pytest.mark.skipif(VENDOR == "sqlite", reason="It starts dozens of processes.")
-def test_command_arrives_at_each_statement_of_another(books: Books) -> None:
-    add_tokens(books)
-    add_backfill(books)
-    assert all(
-        each == {"old pre", "old post"} for each in find_passing(books, "--pre-deploy")
-    )
-    assert not any(find_passing(books))
-    assert not any(find_passing(books, "--pre-deploy", "--rollback-to", old_release()))
-    assert not any(find_passing(books, "--rollback-to", old_release()))
-
-
-def test_old_release_does_not_take_migrate_for_a_failed_pre_deploy(
+def test_only_the_old_release_skips_the_lock_and_only_during_pre_deploy(
     books: Books,
 ) -> None:
-    add_tokens(books)
+    """Both releases try both stages at each statement of a deployment and rollback."""
+    deploy_old_release(books, rows=1)
+    token = UUIDField(default=uuid.uuid4, unique=True)
+    books.add(migrations.AddField("Book", "token", token))
+    books.add(migrations.AddField("Book", "place", IntegerField(null=True)))
+    books.add(Backfill("Book", "place", 7), atomic=False)
     books.add(migrations.RemoveField("Book", "pages"))
-    count = "SELECT COUNT.*token"
-    with before_statement(count, press_ctrl_c), pytest.raises(KeyboardInterrupt):
-        migrate("--pre-deploy")
-    answers = []
-    with before_statement(
-        count, lambda: answers.append(passes(books, "--pre-deploy", is_old=True))
+
+    during_pre_deploy = find_commands_that_skip_lock(books, "--pre-deploy")
+    during_post_deploy = find_commands_that_skip_lock(books)
+    during_rollback = find_commands_that_skip_lock(
+        books, "--pre-deploy", "--rollback-to", old_release()
+    )
+    during_rollback += find_commands_that_skip_lock(
+        books, "--rollback-to", old_release()
+    )
+
+    for commands in during_pre_deploy:
+        assert commands == {"old: migrate --pre-deploy", "old: migrate"}
+    assert not any(during_post_deploy)
+    assert not any(during_rollback)
+
+
+def test_old_release_waits_for_a_plain_migrate_after_a_failed_pre_deploy(
+    books: Books,
+) -> None:
+    """It mustn't assume that the interrupted ``--pre-deploy`` still holds the lock."""
+    deploy_old_release(books, rows=1)
+    token = UUIDField(default=uuid.uuid4, unique=True)
+    books.add(migrations.AddField("Book", "token", token))
+    books.add(migrations.RemoveField("Book", "pages"))
+    with (
+        before_statement("SELECT COUNT.*token", press_ctrl_c),
+        pytest.raises(KeyboardInterrupt),
     ):
+        migrate("--pre-deploy")
+    skipped = []
+
+    def start_old_release() -> None:
+        skipped.append(skips_lock(books, "--pre-deploy", release="old"))
+
+    with before_statement("SELECT COUNT.*token", start_old_release):
         migrate()
-    assert answers == [False]
+
+    assert skipped == [False]
 
 
 def test_error_while_planning_without_the_lock_means_waiting(books: Books) -> None:
-    add_tokens(books)
-    answers = []
+    """The old release runs twice while the new one is filling the tokens."""
+    deploy_old_release(books, rows=1)
+    token = UUIDField(default=uuid.uuid4, unique=True)
+    books.add(migrations.AddField("Book", "token", token))
+    skipped = {}
 
-    def arrive() -> None:
-        answers.append(passes(books, "--pre-deploy", is_old=True))
-        answers.append(
-            passes(books, "--pre-deploy", is_old=True, preamble=FAILING_PLAN)
+    def start_old_release() -> None:
+        skipped["normally"] = skips_lock(books, "--pre-deploy", release="old")
+        skipped["after an error"] = skips_lock(
+            books, "--pre-deploy", release="old", preamble=MAKE_PLANNING_FAIL
         )
 
-    with before_statement("SELECT COUNT.*token", arrive):
+    with before_statement("SELECT COUNT.*token", start_old_release):
         migrate("--pre-deploy")
-    assert answers == [True, False]
+
+    assert skipped == {"normally": True, "after an error": False}
 
 
 @pytest.mark.slow
-def test_live_release_passes_in_each_cluster(
+def test_live_release_skips_the_lock_in_each_cluster(
     books: Books, clusters: Clusters, tmp_path: Path
 ) -> None:
-    books.project.path("shop", "0001_initial").unlink()
-    add_tokens(books)
+    """The old release runs with a quorum while the new one is filling the tokens."""
+    books.delete("0001_initial")  # The clusters fixture wrote this.
+    deploy_old_release(books, rows=1)
+    token = UUIDField(default=uuid.uuid4, unique=True)
+    books.add(migrations.AddField("Book", "token", token))
     cache = "django.core.cache.backends.filebased.FileBasedCache"
-    shared = {
+    old_settings = {
         "CACHES": {"default": {"BACKEND": cache, "LOCATION": str(tmp_path / "cache")}},
         "MIGRATION_QUORUM_BACKEND": "syzygy.quorum.backends.cache.CacheQuorum",
         "MIGRATION_MODULES": {"shop": "old"},
     }
 
-    def arrive() -> None:
-        fixes = [
-            clusters.start("--pre-deploy", "--quorum", "2", **shared) for _ in range(2)
+    def start_old_release_in_two_clusters() -> None:
+        commands = [
+            clusters.start("--pre-deploy", "--quorum", "2", **old_settings)
+            for _ in range(2)
         ]
-        for fix in fixes:
-            fix.says(PASSES)
-            assert fix.end() == 0
+        for command in commands:
+            command.says("No need to keep waiting")
+            assert command.end() == 0
 
-    with before_statement("SELECT COUNT.*token", arrive):
+    with before_statement("SELECT COUNT.*token", start_old_release_in_two_clusters):
         migrate("--pre-deploy")
 
 
 def start_slow_job(clusters: Clusters) -> Migrate:
-    """Start ``migrate``, and return when it has filled one more batch."""
+    """Start ``migrate``, and return once it has filled one more batch and stalled."""
     before = column("place").count(7)
     job = clusters.start(
         "--wait", "0", MIGRATION_BACKFILL_PAUSE=f"{__name__}.stall_after_one_batch"
@@ -197,25 +221,37 @@ def start_slow_job(clusters: Clusters) -> Migrate:
     return job
 
 
-@pytest.fixture
-def job(books: Books, clusters: Clusters) -> Migrate:
-    """A ``migrate`` whose backfill is under way."""
-    books.project.path("shop", "0001_initial").unlink()
-    deploy_books(books, 450)
-    add_backfill(books)
+def postpone_backfill_of_place_with_7(books: Books, rows: int) -> None:
+    """Add ``place`` (0002), postponing its backfill (0003) and a removal (0004)."""
+    books.delete("0001_initial")  # The clusters fixture wrote this.
+    deploy_old_release(books, rows)
+    books.add(migrations.AddField("Book", "place", IntegerField(null=True)))
+    books.add(Backfill("Book", "place", 7), atomic=False)
+    books.add(migrations.RemoveField("Book", "pages"))
     migrate("--pre-deploy")
-    return start_slow_job(clusters)
 
 
-@pytest.mark.usefixtures("job")
-def test_release_with_the_same_migrations_waits_for_the_job(books: Books) -> None:
-    assert not passes(books, "--pre-deploy", is_old=False)
+def test_release_with_the_same_migrations_waits_for_the_job(
+    books: Books, clusters: Clusters
+) -> None:
+    """The job is a ``migrate`` process that holds the lock while it backfills."""
+    postpone_backfill_of_place_with_7(books, rows=450)
+    start_slow_job(clusters)
+
+    assert not skips_lock(books, "--pre-deploy", release="new")
 
 
 @pytest.mark.slow
-def test_pipeline_of_the_manual_deploys_during_a_backfill(
-    books: Books, clusters: Clusters, job: Migrate
+def test_documented_pipeline_deploys_during_a_backfill(
+    books: Books, clusters: Clusters
 ) -> None:
+    """Run the script in docs/pipelines.rst twice while ``migrate`` is backfilling.
+
+    Each of the three jobs fills 100 rows before it stalls, and each rollout inserts a
+    book.
+    """
+    postpone_backfill_of_place_with_7(books, rows=450)
+    job = start_slow_job(clusters)
     page = (ROOT / "docs" / "pipelines.rst").read_text()
     script = page[page.index("./stop-job") :].partition("\n\n")[0]
 
@@ -234,28 +270,38 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
                     pytest.fail(line)
         return job
 
-    job = deploy(job)  # An urgent fix.
+    job = deploy(job)  # An urgent fix, without any new migrations.
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     job = deploy(job)
+
     assert applied() == ["0001", "0002", "0005"]
     assert column("place").count(7) == 300
+
     job.stop()
     assert clusters.start("--wait", "0").end() == 0
+
     assert column("place") == [7] * 450 + [1, 1]
     assert column("size") == [3] * 452
 
 
 @pytest.mark.slow
 def test_live_release_resumes_its_job_after_a_failed_deployment(
-    books: Books, clusters: Clusters, job: Migrate
+    books: Books, clusters: Clusters
 ) -> None:
+    """A backfill is stopped to deploy a release whose ``--pre-deploy`` fails."""
+    postpone_backfill_of_place_with_7(books, rows=450)
+    job = start_slow_job(clusters)
     job.stop()
     shutil.copytree(
         books.project.path("shop", "").parent, books.project.folder / "live"
     )
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
-    books.add_pre_deploy(migrations.RunSQL("SELECT * FROM missing_table", ""))
+    books.add(
+        migrations.RunSQL("SELECT * FROM missing_table", ""), stage=Stage.PRE_DEPLOY
+    )
     assert clusters.start("--pre-deploy").end() == 1
+
     live = clusters.start("--wait", "0", MIGRATION_MODULES={"shop": "live"})
+
     assert live.end() == 0
     assert column("place") == [7] * 450

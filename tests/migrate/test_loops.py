@@ -14,6 +14,8 @@ from tests.support.diagnostics import refused_with
 from tests.support.interference import Killed, before_statement
 from tests.support.sql import applied, column, execute, query
 
+# Only the batches after the first one start from a key.
+SELECT_SECOND_BATCH = r"SELECT .*shop_book...id. > "
 committed_titles: list[str] = []
 
 
@@ -21,7 +23,7 @@ def get_books(apps: Any, schema_editor: Any) -> Any:
     return apps.get_model("shop", "Book").objects.using(schema_editor.connection.alias)
 
 
-def mark_titles(apps: Any, schema_editor: Any) -> None:
+def mark_titles_in_batches(apps: Any, schema_editor: Any) -> None:
     """Append "!" to each unmarked title. Doing that twice would show."""
 
     def mark(batch: Any) -> None:
@@ -33,7 +35,7 @@ def mark_titles(apps: Any, schema_editor: Any) -> None:
     for_each_batch(get_books(apps, schema_editor).filter(is_marked=False), mark)
 
 
-def unmark_titles(apps: Any, schema_editor: Any) -> None:
+def unmark_titles_in_batches(apps: Any, schema_editor: Any) -> None:
     def unmark(batch: Any) -> None:
         for book in batch:
             book.title = book.title[:-1]
@@ -43,32 +45,34 @@ def unmark_titles(apps: Any, schema_editor: Any) -> None:
     for_each_batch(get_books(apps, schema_editor).filter(is_marked=True), unmark)
 
 
-def leave_unmarked(apps: Any, schema_editor: Any) -> None:
+def forget_to_mark_in_batches(apps: Any, schema_editor: Any) -> None:
     books = get_books(apps, schema_editor).filter(is_marked=False)
     for_each_batch(books, lambda batch: batch.update(title="Emma"))
+
+
+def deploy_unmarked_books(books: Books, *titles: str) -> None:
+    """Deploy books with ``is_marked=False``, and limit each batch to a single row."""
+    books.deploy(is_marked=models.BooleanField(default=False))
+    for title in titles:
+        books.insert(title=title, is_marked=False)
+    books.monkeypatch.setattr(loops, "LARGEST_BATCH", 1)
 
 
 def kill() -> None:
     raise Killed
 
 
-@pytest.fixture
-def unmarked_books(books: Books) -> Books:
-    """Deploy the unmarked books "a", "b" and "c". Each batch has a single row."""
-    books.deploy(is_marked=models.BooleanField(default=False))
-    for title in "abc":
-        books.insert(title=title, is_marked=False)
-    books.monkeypatch.setattr(loops, "LARGEST_BATCH", 1)
-    return books
-
-
-def test_interrupted_migration_resumes_without_a_journal(unmarked_books: Books) -> None:
-    unmarked_books.add(
-        migrations.RunPython(mark_titles), atomic=False, stage=Stage.POST_DEPLOY
+def test_interrupted_migration_resumes_without_a_journal(books: Books) -> None:
+    """Marking a book appends "!" to its title. Each batch has a single row."""
+    deploy_unmarked_books(books, "a", "b", "c")
+    books.add(
+        migrations.RunPython(mark_titles_in_batches),
+        atomic=False,
+        stage=Stage.POST_DEPLOY,
     )
 
     with (
-        before_statement(r"SELECT .*shop_book...id. > ", kill),
+        before_statement(SELECT_SECOND_BATCH, kill),
         pytest.raises(Killed),
     ):
         migrate()
@@ -83,9 +87,12 @@ def test_interrupted_migration_resumes_without_a_journal(unmarked_books: Books) 
     assert column("title") == ["z!", "b!", "c!"]
 
 
-def test_result_is_the_same_as_with_django(unmarked_books: Books) -> None:
-    unmarked_books.add(
-        migrations.RunPython(mark_titles), atomic=False, stage=Stage.POST_DEPLOY
+def test_result_is_the_same_as_with_django(books: Books) -> None:
+    deploy_unmarked_books(books, "a", "b", "c")
+    books.add(
+        migrations.RunPython(mark_titles_in_batches),
+        atomic=False,
+        stage=Stage.POST_DEPLOY,
     )
 
     migrate("--pre-deploy")
@@ -93,12 +100,15 @@ def test_result_is_the_same_as_with_django(unmarked_books: Books) -> None:
     migrate()
 
     assert column("title") == ["a!", "b!", "c!"]
-    unmarked_books.assert_same_as_django()
+    books.assert_same_as_django()
 
 
-def test_only_the_migrated_database_changes(unmarked_books: Books) -> None:
-    unmarked_books.add(
-        migrations.RunPython(mark_titles), atomic=False, stage=Stage.POST_DEPLOY
+def test_only_the_migrated_database_changes(books: Books) -> None:
+    deploy_unmarked_books(books, "a", "b", "c")
+    books.add(
+        migrations.RunPython(mark_titles_in_batches),
+        atomic=False,
+        stage=Stage.POST_DEPLOY,
     )
 
     migrate("--database", "other")
@@ -107,16 +117,18 @@ def test_only_the_migrated_database_changes(unmarked_books: Books) -> None:
     assert column("title") == ["a", "b", "c"]
 
 
-def test_interrupted_reverse_function_resumes(unmarked_books: Books) -> None:
-    unmarked_books.add(
-        migrations.RunPython(mark_titles, unmark_titles),
+def test_interrupted_reverse_function_resumes(books: Books) -> None:
+    """Unmarking a book removes the "!" from its title. Each batch has a single row."""
+    deploy_unmarked_books(books, "a", "b", "c")
+    books.add(
+        migrations.RunPython(mark_titles_in_batches, unmark_titles_in_batches),
         atomic=False,
         stage=Stage.POST_DEPLOY,
     )
     migrate()
 
     with (
-        before_statement(r"SELECT .*shop_book...id. > ", kill),
+        before_statement(SELECT_SECOND_BATCH, kill),
         pytest.raises(Killed),
     ):
         migrate("shop", "0001")
@@ -129,32 +141,40 @@ def test_interrupted_reverse_function_resumes(unmarked_books: Books) -> None:
 
 def test_atomic_migration_is_refused_until_it_follows_the_advice(books: Books) -> None:
     books.deploy(is_marked=models.BooleanField(default=False))
-    books.add(migrations.RunPython(mark_titles), stage=Stage.POST_DEPLOY)
+    books.add(migrations.RunPython(mark_titles_in_batches), stage=Stage.POST_DEPLOY)
 
     with refused_with("batches-in-transaction") as raised:
         migrate()
     assert 'Add "atomic = False" to the Migration class.' in str(raised.value)
 
     books.correct(
-        migrations.RunPython(mark_titles), atomic=False, stage=Stage.POST_DEPLOY
+        migrations.RunPython(mark_titles_in_batches),
+        atomic=False,
+        stage=Stage.POST_DEPLOY,
     )
     migrate()
 
     assert applied() == ["0001", "0002"]
 
 
-def create_emma(apps: Any, schema_editor: Any) -> None:
+def create_emma_with_commit_hook(apps: Any, schema_editor: Any) -> None:
     get_books(apps, schema_editor).create(title="Emma")
     transaction.on_commit(
         lambda: committed_titles.append("Emma"), schema_editor.connection.alias
     )
 
 
-def test_atomic_squash_that_creates_the_table(books: Books) -> None:
+def test_atomic_squash_can_run_batches_on_a_table_that_it_creates(books: Books) -> None:
     """``squashmigrations`` doesn't keep ``atomic = False``."""
     books.deploy(is_marked=models.BooleanField(default=False))
-    books.add(migrations.RunPython(create_emma), stage=Stage.PRE_DEPLOY)
-    books.add(migrations.RunPython(mark_titles), atomic=False, stage=Stage.POST_DEPLOY)
+    books.add(
+        migrations.RunPython(create_emma_with_commit_hook), stage=Stage.PRE_DEPLOY
+    )
+    books.add(
+        migrations.RunPython(mark_titles_in_batches),
+        atomic=False,
+        stage=Stage.POST_DEPLOY,
+    )
     migrate("shop", "zero")
     run("squashmigrations", "shop", "0003", "--noinput", "--squashed-name", "all")
     assert "atomic" not in books.project.path("shop", "0001_all").read_text()
@@ -167,9 +187,10 @@ def test_atomic_squash_that_creates_the_table(books: Books) -> None:
     assert committed_titles == ["Emma"]
 
 
-def test_rehearsal_passes(unmarked_books: Books) -> None:
-    unmarked_books.add(
-        migrations.RunPython(mark_titles, unmark_titles),
+def test_rehearsal_passes(books: Books) -> None:
+    deploy_unmarked_books(books, "a", "b", "c")
+    books.add(
+        migrations.RunPython(mark_titles_in_batches, unmark_titles_in_batches),
         atomic=False,
         stage=Stage.POST_DEPLOY,
     )
@@ -179,9 +200,13 @@ def test_rehearsal_passes(unmarked_books: Books) -> None:
     assert column("title") == ["a", "b", "c"]
 
 
-def test_rehearsal_finds_an_unfinished_row(unmarked_books: Books) -> None:
-    unmarked_books.add(
-        migrations.RunPython(leave_unmarked), atomic=False, stage=Stage.POST_DEPLOY
+def test_rehearsal_finds_an_unfinished_row(books: Books) -> None:
+    """The function processes each unmarked book, but never sets ``is_marked``."""
+    deploy_unmarked_books(books, "a", "b", "c")
+    books.add(
+        migrations.RunPython(forget_to_mark_in_batches),
+        atomic=False,
+        stage=Stage.POST_DEPLOY,
     )
 
     output = run("rehearse", status=1)
@@ -189,11 +214,14 @@ def test_rehearsal_finds_an_unfinished_row(unmarked_books: Books) -> None:
     assert "still matches the queryset" in " ".join(output.split())
 
 
-def test_progress_is_shown(unmarked_books: Books) -> None:
-    unmarked_books.add(
-        migrations.RunPython(mark_titles), atomic=False, stage=Stage.POST_DEPLOY
+def test_progress_is_shown(books: Books) -> None:
+    deploy_unmarked_books(books, "a", "b", "c")
+    books.add(
+        migrations.RunPython(mark_titles_in_batches),
+        atomic=False,
+        stage=Stage.POST_DEPLOY,
     )
-    unmarked_books.monkeypatch.setattr("syzygy.utils.output.LOG_PROGRESS_EVERY", 0)
+    books.monkeypatch.setattr("syzygy.utils.output.LOG_PROGRESS_EVERY", 0)
 
     output = migrate()
 
@@ -201,15 +229,17 @@ def test_progress_is_shown(unmarked_books: Books) -> None:
     assert "shop_book: 2 of 3 rows" in output
 
 
-def add_sequels(apps: Any, schema_editor: Any) -> None:
+def insert_sequel_of_each_book(apps: Any, schema_editor: Any) -> None:
     books = get_books(apps, schema_editor)
     for book in books.filter(is_marked=False).select_for_update():
         books.create(title=f"{book.title}2")
 
 
-def test_plain_loop_can_insert_into_its_table_as_advised(unmarked_books: Books) -> None:
-    unmarked_books.add(
-        migrations.RunPython(add_sequels, migrations.RunPython.noop),
+def test_plain_loop_can_insert_into_its_table_as_advised(books: Books) -> None:
+    """The function loops over ``select_for_update()``, inserting "a2" for "a"."""
+    deploy_unmarked_books(books, "a", "b", "c")
+    books.add(
+        migrations.RunPython(insert_sequel_of_each_book, migrations.RunPython.noop),
         stage=Stage.POST_DEPLOY,
     )
 

@@ -24,14 +24,14 @@ from tests.support.sql import applied, column, execute, query
 only_transactional_ddl = pytest.mark.skipif(
     VENDOR == "mysql", reason="MySQL can't roll back schema changes."
 )
-UNIQUE_TITLE = models.UniqueConstraint(fields=["title"], name="unique_title")
 
 
 def test_violated_constraint_has_the_shape_of_other_errors(books: Books) -> None:
     books.deploy()
     books.insert(title="Emma")
     books.insert(title="Emma")
-    books.add(migrations.AddConstraint("Book", UNIQUE_TITLE), name="unique")
+    unique = models.UniqueConstraint(fields=["title"], name="unique_title")
+    books.add(migrations.AddConstraint("Book", unique), name="unique")
 
     output = run("migrate", "--verbosity=0", status=1)
 
@@ -101,7 +101,7 @@ def test_nonatomic_migration_is_partially_applied_and_starts_over(books: Books) 
     assert column("title") == ["Emma", "Emma"]
 
 
-def insert_and_commit(apps: Any, schema_editor: Any) -> None:
+def insert_emma_and_commit(apps: Any, schema_editor: Any) -> None:
     apps.get_model("shop", "Book").objects.create(title="Emma")
     with schema_editor.connection.cursor() as cursor:
         cursor.execute("COMMIT")
@@ -112,8 +112,9 @@ def insert_and_commit(apps: Any, schema_editor: Any) -> None:
     "operation",
     [
         migrations.RunSQL("INSERT INTO shop_book (title) VALUES ('Emma'); COMMIT"),
-        migrations.RunPython(insert_and_commit),
+        migrations.RunPython(insert_emma_and_commit),
     ],
+    ids=["sql", "python"],
 )
 def test_migration_that_commits_is_not_said_to_be_rolled_back(
     books: Books, operation: Any
@@ -159,9 +160,10 @@ def test_migration_on_mysql_is_partially_applied_and_resumes(books: Books) -> No
     books.deploy()
     books.insert(title="Emma")
     books.insert(title="Emma")
+    unique = models.UniqueConstraint(fields=["title"], name="unique_title")
     books.add(
         migrations.AddField("Book", "pages", models.IntegerField(null=True)),
-        migrations.AddConstraint("Book", UNIQUE_TITLE),
+        migrations.AddConstraint("Book", unique),
         name="unique",
         stage=Stage.POST_DEPLOY,
     )
@@ -207,7 +209,8 @@ def test_failed_online_step_leaves_the_migration_unapplied(books: Books) -> None
     books.insert(title="Emma")
     books.insert(title="Emma")
     books.count_as_large()
-    books.add(migrations.AddConstraint("Book", UNIQUE_TITLE), name="unique")
+    unique = models.UniqueConstraint(fields=["title"], name="unique_title")
+    books.add(migrations.AddConstraint("Book", unique), name="unique")
 
     output = run("migrate", status=1)
 
@@ -252,7 +255,7 @@ def test_step_of_an_applied_migration_is_named(books: Books) -> None:
     assert applied() == ["0001", "0002"]
 
 
-def look_up_missing_key(apps: Any, schema_editor: Any) -> None:
+def raise_key_error(apps: Any, schema_editor: Any) -> None:
     raise KeyError("name")
 
 
@@ -261,7 +264,7 @@ def test_bug_in_python_code_keeps_its_traceback_and_gains_the_outcome(
 ) -> None:
     books.deploy()
     books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
-    books.add(migrations.RunPython(look_up_missing_key))
+    books.add(migrations.RunPython(raise_key_error))
 
     with pytest.raises(KeyError, match="The migrations that ran before it stay"):
         migrate()
@@ -269,11 +272,13 @@ def test_bug_in_python_code_keeps_its_traceback_and_gains_the_outcome(
 
 @only_postgresql
 def test_nothing_is_promised_inside_the_callers_transaction(books: Books) -> None:
+    """The caller's rollback discards 0002 too, so the error can't call it applied."""
     books.deploy()
     books.insert(title="Emma")
     books.insert(title="Emma")
     books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
-    books.add(migrations.AddConstraint("Book", UNIQUE_TITLE))
+    unique = models.UniqueConstraint(fields=["title"], name="unique_title")
+    books.add(migrations.AddConstraint("Book", unique))
 
     with pytest.raises(IntegrityError) as raised, transaction.atomic():
         call_command("migrate", verbosity=0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -11,6 +12,7 @@ from django.core.management import CommandError
 from django.db import migrations
 from django.db.models import IntegerField
 
+from syzygy import Stage
 from tests.support.books import Books
 from tests.support.commands import is_undeployed, migrate, read_status
 from tests.support.diagnostics import find_warnings, refused_with
@@ -18,82 +20,120 @@ from tests.support.rollbacks import old_release, read_next_command
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute
 
-ADD = migrations.AddField("book", "total", IntegerField(null=True))
-DROP = migrations.RemoveField("book", "pages")
+both_kinds_of_rollback = pytest.mark.parametrize(
+    "get_target",
+    [lambda: ["shop", "0001"], lambda: ["--rollback-to", old_release()]],
+    ids=["app", "release"],
+)
 
 
-def get_target(by_release: bool) -> list[str]:
-    return ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
-
-
-@pytest.mark.parametrize("by_release", [False, True])
+@both_kinds_of_rollback
 @pytest.mark.parametrize("deployment", [[], ["--pre-deploy"]], ids=str)
-@pytest.mark.parametrize("operations", [[ADD], [DROP], [ADD, DROP]])
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [migrations.AddField("book", "total", IntegerField(null=True))],
+        [migrations.RemoveField("book", "pages")],
+        [
+            migrations.AddField("book", "total", IntegerField(null=True)),
+            migrations.RemoveField("book", "pages"),
+        ],
+    ],
+    ids=["add", "remove", "both"],
+)
 def test_status_names_the_same_command_as_the_first_stage(
-    books: Books, operations: list[Any], deployment: list[str], by_release: bool
+    books: Books,
+    operations: list[Any],
+    deployment: list[str],
+    get_target: Callable[[], list[str]],
 ) -> None:
+    """Both name the rollback's second command, and running that finishes it."""
     books.deploy(pages=IntegerField(default=0))
     books.insert(title="a", pages=1)
     for operation in operations:
         books.add(operation)
     migrate(*deployment)
-    arguments = read_next_command(migrate("--pre-deploy", *get_target(by_release)))
+
+    arguments = read_next_command(migrate("--pre-deploy", *get_target()))
     advice = read_status()["next"]
+
     assert advice.startswith("Once only the old release is running")
     assert arguments
     assert read_next_command(advice) == arguments
+
     migrate(*arguments)
+
     assert applied() == ["0001"]
     assert schema() == schema("other")
     assert is_undeployed(read_status()["next"])
 
 
-def test_only_the_new_release_calls_off_the_rollback(books: Books) -> None:
+def test_only_the_new_release_cancels_the_rollback(books: Books) -> None:
     books.deploy()
-    books.add(ADD)
+    books.add(
+        migrations.AddField("book", "total", IntegerField(null=True)), name="total"
+    )
     migrate()
     migrate("--pre-deploy", "--fake", "shop", "0001")
-    books.project.path("shop", "0002_step").unlink()
+
+    books.delete("0002_total")  # Check out the old release.
     migrate()
     assert '"migrate shop 0001_step --fake"' in read_status()["next"]
-    books.project.add("shop", "0002_step", [ADD])
+
+    # Check out the new release again.
+    books.add(
+        migrations.AddField("book", "total", IntegerField(null=True)), name="total"
+    )
     migrate("--pre-deploy")
     assert read_status()["next"] == "Nothing."
 
 
-def fail_first_stage(books: Books, by_release: bool) -> None:
+def deploy_removal_of_pages_and_sql_whose_reverse_fails(books: Books) -> None:
+    """Apply 0002_remove_pages and 0003_sql, whose reverse needs a "missing" table."""
     books.deploy(pages=IntegerField(default=0))
     books.insert(title="a", pages=1)
-    books.add(DROP)
+    books.add(migrations.RemoveField("book", "pages"), name="remove_pages")
     books.add(
-        migrations.RunSQL("SELECT 1", "SELECT * FROM missing"), stage="post_deploy"
+        migrations.RunSQL("SELECT 1", reverse_sql="SELECT * FROM missing"),
+        name="sql",
+        stage=Stage.POST_DEPLOY,
     )
     migrate()
-    with pytest.raises(CommandError, match="missing"):
-        migrate("--pre-deploy", *get_target(by_release))
-    execute("CREATE TABLE missing (id integer)")
 
 
-@pytest.mark.parametrize("by_release", [False, True])
+@both_kinds_of_rollback
 def test_status_says_to_repeat_a_failed_first_stage(
-    books: Books, by_release: bool
+    books: Books, get_target: Callable[[], list[str]]
 ) -> None:
-    fail_first_stage(books, by_release)
+    """Follow the advice twice: it repeats the first stage, then runs the second."""
+    deploy_removal_of_pages_and_sql_whose_reverse_fails(books)
+    with pytest.raises(CommandError, match="missing"):
+        migrate("--pre-deploy", *get_target())
+    execute("CREATE TABLE missing (id integer)")  # The reverse would now succeed.
+
     for moment in ("Before you switch back", "Once only the old release is running"):
         status = read_status()
         assert [rollout["status"] for rollout in status["rollouts"]] == ["rolling_back"]
         assert status["next"].startswith(moment)
         migrate(*read_next_command(status["next"]) or [])
         assert column("pages") == [0]
+
     assert is_undeployed(read_status()["next"])
     assert re.search("rolled back|aren't currently applied", migrate("--status"))
 
 
-@pytest.mark.parametrize("by_release", [False, True])
-def test_failed_first_stage_is_called_off(books: Books, by_release: bool) -> None:
-    fail_first_stage(books, by_release)
+@both_kinds_of_rollback
+def test_deploying_again_cancels_a_rollback_whose_first_stage_failed(
+    books: Books, get_target: Callable[[], list[str]]
+) -> None:
+    deploy_removal_of_pages_and_sql_whose_reverse_fails(books)
+
+    with pytest.raises(CommandError, match="missing"):
+        migrate("--pre-deploy", *get_target())
+    execute("CREATE TABLE missing (id integer)")  # The reverse would now succeed.
     migrate("--pre-deploy")
     migrate()
+
     assert read_status()["next"] == "Nothing."
     assert "deployment finished" in migrate("--status")
 
@@ -101,40 +141,62 @@ def test_failed_first_stage_is_called_off(books: Books, by_release: bool) -> Non
 def test_release_without_the_files_does_not_finish_the_first_stage(
     books: Books,
 ) -> None:
-    fail_first_stage(books, by_release=True)
+    deploy_removal_of_pages_and_sql_whose_reverse_fails(books)
+    with pytest.raises(CommandError, match="missing"):
+        migrate("--pre-deploy", "--rollback-to", old_release())
+    execute("CREATE TABLE missing (id integer)")  # The reverse would now succeed.
     old = old_release()
-    for name in ("0002_step", "0003_step"):
-        books.project.path("shop", name).unlink()
+    books.delete("0002_remove_pages", "0003_sql")
+
     with suppress(CommandError):
         migrate("--pre-deploy", "--rollback-to", old)
+
     assert f'"migrate --pre-deploy --rollback-to {old}"' in read_status()["next"]
 
 
-@pytest.mark.parametrize("way_out", ["reverse", "--fake"])
-def test_irreversible_release_is_announced_before_the_old_release_starts(
-    books: Books, way_out: str
+def test_irreversible_release_is_announced_and_can_be_given_a_reverse(
+    books: Books,
 ) -> None:
+    """The first command warns before the old release starts, and the second refuses."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("book", "total", IntegerField(default=1)))
     books.add(migrations.RunSQL("UPDATE shop_book SET title = 'b'"))
     migrate("--pre-deploy")
     migrate()
+
     [warning] = find_warnings(migrate("--pre-deploy", "--rollback-to", old_release()))
     assert "shop.0003_step" in warning
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     with refused_with("irreversible-release"):
         migrate("--rollback-to", old_release())
-    if way_out == "reverse":
-        books.correct(
-            migrations.RunSQL(
-                "UPDATE shop_book SET title = 'b'", migrations.RunSQL.noop
-            )
-        )
-        assert not find_warnings(
-            migrate("--pre-deploy", "--rollback-to", old_release())
-        )
+
+    books.correct(
+        migrations.RunSQL("UPDATE shop_book SET title = 'b'", migrations.RunSQL.noop)
+    )
+    assert not find_warnings(migrate("--pre-deploy", "--rollback-to", old_release()))
+    migrate("--rollback-to", old_release())
+
+    assert (applied(), column("title")) == (["0001"], ["b", "old"])
+
+
+def test_irreversible_release_is_announced_and_can_be_rolled_back_with_fake(
+    books: Books,
+) -> None:
+    """The first command warns before the old release starts, and the second refuses."""
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.AddField("book", "total", IntegerField(default=1)))
+    books.add(migrations.RunSQL("UPDATE shop_book SET title = 'b'"))
+    migrate("--pre-deploy")
+    migrate()
+
+    [warning] = find_warnings(migrate("--pre-deploy", "--rollback-to", old_release()))
+    assert "shop.0003_step" in warning
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    with refused_with("irreversible-release"):
         migrate("--rollback-to", old_release())
-    else:
-        migrate("--rollback-to", old_release(), "--fake")
+
+    migrate("--rollback-to", old_release(), "--fake")
+
     assert (applied(), column("title")) == (["0001"], ["b", "old"])

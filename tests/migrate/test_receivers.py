@@ -1,4 +1,7 @@
-"""A command that fails names the receivers of ``post_migrate`` that it loses."""
+"""A failed command names the ``post_migrate`` receivers that will never be called.
+
+A receiver that a migration connects is lost if the command exits before the signal.
+"""
 
 from __future__ import annotations
 
@@ -13,38 +16,31 @@ from django.db.models.signals import post_migrate
 
 from tests.support.books import Books
 from tests.support.commands import migrate
-from tests.support.interference import before
+from tests.support.interference import before, press_ctrl_c
 from tests.support.sql import column, execute
 
-NEEDS_TABLE = migrations.RunSQL(
-    "UPDATE shop_book SET title = title WHERE id IN (SELECT n FROM t)"
-)
-LOST = f"- {__name__}.fill_titles, from shop.0002_step"
 
-
-def fill_titles(**arguments: Any) -> None:
+def set_titles_to_done(**arguments: Any) -> None:
     execute("UPDATE shop_book SET title = 'done'")
 
 
-def connect(apps: Any, editor: Any) -> None:
-    post_migrate.connect(fill_titles)
+def connect_post_migrate_receiver(apps: Any, editor: Any) -> None:
+    post_migrate.connect(set_titles_to_done)
 
 
 @pytest.fixture(autouse=True)
-def _deployed(books: Books, settings: Any) -> Iterator[None]:
-    # Django sends the signal only for apps that have a module of models.
+def _enable_post_migrate(books: Books, settings: Any) -> Iterator[None]:
+    # Django only sends the signal for apps that have a models module.
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "django.contrib.contenttypes"]
-    books.deploy()
-    books.insert(title="a")
     yield
-    post_migrate.disconnect(fill_titles)
+    post_migrate.disconnect(set_titles_to_done)
 
 
-def fail(*arguments: str) -> str:
-    """Return the error of the command, and lose its receiver as its process would."""
+def migrate_and_fail(*arguments: str) -> str:
+    """Return the command's error, and disconnect the receiver as exiting would."""
     with pytest.raises(CommandError) as error:
         migrate(*arguments)
-    assert post_migrate.disconnect(fill_titles)
+    assert post_migrate.disconnect(set_titles_to_done)
     return str(error.value)
 
 
@@ -52,15 +48,26 @@ def fail(*arguments: str) -> str:
 def test_lost_receiver_is_named_and_can_be_connected_again(
     books: Books, arguments: list[str]
 ) -> None:
-    books.add(migrations.RunPython(connect))
-    books.add(NEEDS_TABLE)
-    message = fail(*arguments)
-    assert message.count(LOST) == 1
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.RunPython(connect_post_migrate_receiver), name="connect")
+    books.add(
+        migrations.RunSQL(
+            "UPDATE shop_book SET title = title WHERE id IN (SELECT n FROM missing)"
+        )
+    )
+
+    message = migrate_and_fail(*arguments)
+
+    receiver = f"- {__name__}.set_titles_to_done, from shop.0002_connect"
+    assert message.count(receiver) == 1
     assert "add a migration that connects it again" in message
-    execute("CREATE TABLE t (n integer)")
+
+    execute("CREATE TABLE missing (n integer)")
     migrate(*arguments)
     assert column("title") == ["a"]
-    books.add(migrations.RunPython(connect))
+
+    books.add(migrations.RunPython(connect_post_migrate_receiver), name="reconnect")
     migrate(*arguments)
     assert column("title") == ["done"]
 
@@ -68,29 +75,43 @@ def test_lost_receiver_is_named_and_can_be_connected_again(
 def test_receiver_of_the_failed_migration_is_lost_only_if_that_is_resumed(
     books: Books,
 ) -> None:
+    """MySQL resumes after ``RunPython``. The other databases run it again."""
+    books.deploy()
+    books.insert(title="a")
     pages = migrations.AddField("Book", "pages", IntegerField(null=True))
-    books.add(migrations.RunPython(connect), pages)
-    execute("ALTER TABLE shop_book RENAME TO away")
-    message = fail()
+    books.add(
+        migrations.RunPython(connect_post_migrate_receiver), pages, name="connect"
+    )
+    execute("ALTER TABLE shop_book RENAME TO away")  # Make AddField fail.
+
+    message = migrate_and_fail()
     execute("ALTER TABLE away RENAME TO shop_book")
     if connection.vendor == "mysql":
-        migrate("--resume-at", "shop.0002_step:2")
+        migrate("--resume-at", "shop.0002_connect:2")
     else:
         migrate()
+
     is_lost = column("title") == ["a"]
     assert is_lost is (connection.vendor == "mysql")
-    assert (LOST in message) is is_lost
+    receiver = f"- {__name__}.set_titles_to_done, from shop.0002_connect"
+    assert (receiver in message) is is_lost
 
 
 def test_interruption_names_the_lost_receiver(books: Books) -> None:
-    def interrupt() -> None:
-        raise KeyboardInterrupt
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.RunPython(connect_post_migrate_receiver), name="connect")
+    books.add(
+        migrations.RunSQL(
+            "UPDATE shop_book SET title = title WHERE id IN (SELECT n FROM missing)"
+        )
+    )
 
-    books.add(migrations.RunPython(connect))
-    books.add(NEEDS_TABLE)
     with (
-        before("UPDATE shop_book", interrupt),
+        before("UPDATE shop_book", press_ctrl_c),
         pytest.raises(KeyboardInterrupt) as error,
     ):
         migrate()
-    assert LOST in "\n".join(error.value.__notes__)
+
+    receiver = f"- {__name__}.set_titles_to_done, from shop.0002_connect"
+    assert receiver in "\n".join(error.value.__notes__)

@@ -1,4 +1,4 @@
-"""What a rollback does to foreign keys, and what it says about their rows."""
+"""A rollback restores foreign keys, and warns about rows left without a value."""
 
 from typing import Any
 
@@ -17,12 +17,9 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import column, execute, query
 
-REMOVE = migrations.RemoveField("Book", "shelf")
-REFILL = migrations.RunSQL("", "UPDATE shop_book SET shelf_id = 1")
-UNRELATED = migrations.RunSQL("", "UPDATE shop_book SET title = 'a'")
 
-
-def deploy_key(books: Books, field: Any, *, has_rows: bool = True) -> None:
+def deploy_book_on_shelf_1(books: Books, field: Any, *, has_rows: bool = True) -> None:
+    """Deploy ``Book.shelf`` in 0002, with shelves 1 and 2 and a book on shelf 1."""
     books.deploy()
     books.add(create("Shelf"), migrations.AddField("Book", "shelf", field))
     migrate()
@@ -31,8 +28,8 @@ def deploy_key(books: Books, field: Any, *, has_rows: bool = True) -> None:
         execute("INSERT INTO shop_book (title, shelf_id) VALUES ('a', 1)")
 
 
-def find_empty_keys(output: str) -> list[tuple[Any, ...]]:
-    """Return the rows that the queries in the warnings about foreign keys find."""
+def find_ids_in_empty_key_warnings(output: str) -> list[tuple[Any, ...]]:
+    """Run the queries in the warnings about empty foreign keys, and return the rows."""
     warnings = [text for text in find_warnings(output) if "DoesNotExist" in text]
     queries = [sql for warning in warnings for sql in find_queries(warning)]
     assert len(queries) == len(warnings)
@@ -51,57 +48,110 @@ def find_empty_keys(output: str) -> list[tuple[Any, ...]]:
     ],
     ids=["plain", "default", "one-to-one"],
 )
-@pytest.mark.parametrize("by_app", [False, True], ids=["all", "app"])
-def test_required_key_comes_back_as_null_with_a_warning(
-    books: Books, field: Any, by_app: bool
+def test_rollback_restores_a_required_key_as_null_with_a_warning(
+    books: Books, field: Any
 ) -> None:
-    deploy_key(books, field)
+    """The warning's query finds book 1 until someone gives that book a shelf."""
+    deploy_book_on_shelf_1(books, field)
     before = schema()
-    books.add(REMOVE)
-    assert not find_empty_keys(migrate("--pre-deploy") + migrate())
-    target = ["shop", "0002"] if by_app else ["--rollback-to", old_release()]
-    assert find_empty_keys(migrate("--pre-deploy", *target, "-v0")) == [(1,)]
-    if not by_app:
-        assert find_empty_keys(migrate("--pre-deploy", *target)) == [(1,)]
+    books.add(migrations.RemoveField("Book", "shelf"))
+    assert not find_ids_in_empty_key_warnings(migrate("--pre-deploy") + migrate())
+    target = ["--rollback-to", old_release()]
+
+    output = migrate("--pre-deploy", *target, "-v0")
+
+    assert find_ids_in_empty_key_warnings(output) == [(1,)]
+    assert find_ids_in_empty_key_warnings(migrate("--pre-deploy", *target)) == [(1,)]
     assert column("shelf_id") == [None]
 
     execute("UPDATE shop_book SET shelf_id = 1")
-    assert not find_empty_keys(migrate("--pre-deploy", *target) + migrate(*target))
+    output = migrate("--pre-deploy", *target) + migrate(*target)
+
+    assert not find_ids_in_empty_key_warnings(output)
     assert column("shelf_id") == [1]
     assert schema() == before
 
 
-@pytest.mark.parametrize("options", [{}, {"default": 2}], ids=["plain", "default"])
-def test_second_command_fills_the_key_only_if_it_has_a_default(
-    books: Books, options: dict[str, int]
+@pytest.mark.parametrize(
+    "field",
+    [
+        link_to("Shelf"),
+        link_to("Shelf", default=2),
+        OneToOneField("shop.Shelf", CASCADE),
+    ],
+    ids=["plain", "default", "one-to-one"],
+)
+def test_rollback_of_one_app_restores_a_required_key_as_null_with_a_warning(
+    books: Books, field: Any
 ) -> None:
-    deploy_key(books, link_to("Shelf", **options))
-    books.add(REMOVE)
-    roll_out()
-    migrate("--pre-deploy", "--rollback-to", old_release())
-    output = migrate("--rollback-to", old_release())
-    assert ("Couldn't restore" in output) == (not options)
-    assert column("shelf_id") == [options.get("default")]
+    """The warning's query finds book 1 until someone gives that book a shelf."""
+    deploy_book_on_shelf_1(books, field)
+    before = schema()
+    books.add(migrations.RemoveField("Book", "shelf"))
+    assert not find_ids_in_empty_key_warnings(migrate("--pre-deploy") + migrate())
+    target = ["shop", "0002"]
+
+    output = migrate("--pre-deploy", *target, "-v0")
+
+    assert find_ids_in_empty_key_warnings(output) == [(1,)]
+    assert column("shelf_id") == [None]
+
+    execute("UPDATE shop_book SET shelf_id = 1")
+    output = migrate("--pre-deploy", *target) + migrate(*target)
+
+    assert not find_ids_in_empty_key_warnings(output)
+    assert column("shelf_id") == [1]
+    assert schema() == before
 
 
 @pytest.mark.parametrize(
-    ("reverse", "stage", "is_empty"),
-    [
-        (REFILL, "post_deploy", False),
-        (REFILL, "pre_deploy", False),
-        (UNRELATED, "post_deploy", True),
-    ],
+    ("field", "shelf_id", "warns"),
+    [(link_to("Shelf"), None, True), (link_to("Shelf", default=2), 2, False)],
+    ids=["plain", "default"],
 )
-def test_no_warning_only_if_a_reverse_has_filled_the_key(
-    books: Books, reverse: migrations.RunSQL, stage: str, is_empty: bool
+def test_second_command_fills_the_key_only_if_it_has_a_default(
+    books: Books, field: Any, shelf_id: int | None, warns: bool
 ) -> None:
-    deploy_key(books, link_to("Shelf"))
-    books.add(reverse, stage=stage)
-    books.add(REMOVE)
+    deploy_book_on_shelf_1(books, field)
+    books.add(migrations.RemoveField("Book", "shelf"))
     roll_out()
+    migrate("--pre-deploy", "--rollback-to", old_release())
+
+    output = migrate("--rollback-to", old_release())
+
+    assert ("Couldn't restore" in output) == warns
+    assert column("shelf_id") == [shelf_id]
+
+
+@pytest.mark.parametrize("stage", [Stage.POST_DEPLOY, Stage.PRE_DEPLOY])
+def test_no_warning_if_reverse_sql_fills_the_key(books: Books, stage: Stage) -> None:
+    deploy_book_on_shelf_1(books, link_to("Shelf"))
+    books.add(
+        migrations.RunSQL("", reverse_sql="UPDATE shop_book SET shelf_id = 1"),
+        stage=stage,
+    )
+    books.add(migrations.RemoveField("Book", "shelf"))
+    roll_out()
+
     output = migrate("--pre-deploy", "--rollback-to", old_release())
-    assert column("shelf_id") == [None if is_empty else 1]
-    assert bool(find_empty_keys(output)) == is_empty
+
+    assert column("shelf_id") == [1]
+    assert not find_ids_in_empty_key_warnings(output)
+
+
+def test_warning_if_reverse_sql_does_not_fill_the_key(books: Books) -> None:
+    deploy_book_on_shelf_1(books, link_to("Shelf"))
+    books.add(
+        migrations.RunSQL("", reverse_sql="UPDATE shop_book SET title = 'a'"),
+        stage=Stage.POST_DEPLOY,
+    )
+    books.add(migrations.RemoveField("Book", "shelf"))
+    roll_out()
+
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert column("shelf_id") == [None]
+    assert find_ids_in_empty_key_warnings(output)
 
 
 @pytest.mark.parametrize(
@@ -117,30 +167,38 @@ def test_no_warning_only_if_a_reverse_has_filled_the_key(
 def test_no_warning_if_the_old_release_finds_no_empty_key(
     books: Books, field: Any, has_rows: bool
 ) -> None:
-    deploy_key(books, field, has_rows=has_rows)
-    books.add(REMOVE)
+    deploy_book_on_shelf_1(books, field, has_rows=has_rows)
+    books.add(migrations.RemoveField("Book", "shelf"))
     roll_out()
-    assert not find_empty_keys(migrate("--pre-deploy", "--rollback-to", old_release()))
+
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert not find_ids_in_empty_key_warnings(output)
 
 
 def test_no_warning_about_a_key_that_only_the_new_release_has(books: Books) -> None:
-    deploy_key(books, link_to("Shelf"))
+    """The old release inserts a book without a ``home``, a field it doesn't have."""
+    deploy_book_on_shelf_1(books, link_to("Shelf"))
     books.add(
         migrations.AddField(
             "Book", "home", link_to("Shelf", null=True, related_name="+")
         )
     )
     books.add(
-        migrations.RunSQL("UPDATE shop_book SET home_id = 1", ""), stage="post_deploy"
+        migrations.RunSQL("UPDATE shop_book SET home_id = 1", ""),
+        stage=Stage.POST_DEPLOY,
     )
     books.add(migrations.AlterField("Book", "home", link_to("Shelf", related_name="+")))
     roll_out()
     migrate("--pre-deploy", "--rollback-to", old_release())
     execute("INSERT INTO shop_book (title, shelf_id) VALUES ('old', 1)")
-    assert not find_empty_keys(migrate("--pre-deploy", "--rollback-to", old_release()))
+
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert not find_ids_in_empty_key_warnings(output)
 
 
-class Router:
+class RouterWithoutBook:
     def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
         return hints.get("model_name") != "book"
 
@@ -148,25 +206,41 @@ class Router:
 def test_no_warning_about_a_table_in_another_database(
     books: Books, settings: Any
 ) -> None:
-    settings.DATABASE_ROUTERS = [Router()]
-    deploy_key(books, link_to("Shelf"), has_rows=False)
-    books.add(REMOVE)
+    settings.DATABASE_ROUTERS = [RouterWithoutBook()]
+    deploy_book_on_shelf_1(books, link_to("Shelf"), has_rows=False)
+    books.add(migrations.RemoveField("Book", "shelf"))
     roll_out()
-    assert not find_warnings(migrate("--pre-deploy", "--rollback-to", old_release()))
 
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
 
-NUMBER = BigIntegerField(null=True, db_column="shelf_id")
-TO_NUMBER = AlterField("Book", "shelf", NUMBER, stage=Stage.PRE_DEPLOY)
-UNCONSTRAINED = link_to("Shelf", null=True, db_column="shelf_id", db_constraint=False)
+    assert not find_warnings(output)
 
 
 @pytest.mark.parametrize(
     "operations",
     [
-        [migrations.AlterField("Book", "shelf", UNCONSTRAINED)],
-        [TO_NUMBER],
         [
-            TO_NUMBER,
+            migrations.AlterField(
+                "Book",
+                "shelf",
+                link_to("Shelf", null=True, db_column="shelf_id", db_constraint=False),
+            )
+        ],
+        [
+            AlterField(
+                "Book",
+                "shelf",
+                BigIntegerField(null=True, db_column="shelf_id"),
+                stage=Stage.PRE_DEPLOY,
+            )
+        ],
+        [
+            AlterField(
+                "Book",
+                "shelf",
+                BigIntegerField(null=True, db_column="shelf_id"),
+                stage=Stage.PRE_DEPLOY,
+            ),
             migrations.RenameField("Book", "shelf", "shelf_id"),
             migrations.AlterField("Book", "shelf_id", BigIntegerField(null=True)),
         ],
@@ -176,11 +250,12 @@ UNCONSTRAINED = link_to("Shelf", null=True, db_column="shelf_id", db_constraint=
 def test_orphans_fail_the_rollback_of_a_key_that_lost_its_constraint(
     books: Books, operations: list[Any]
 ) -> None:
-    deploy_key(books, link_to("Shelf", null=True, db_column="shelf_id"))
+    deploy_book_on_shelf_1(books, link_to("Shelf", null=True, db_column="shelf_id"))
     before = schema()
     books.add(*operations)
     roll_out()
     execute("DELETE FROM shop_shelf WHERE id = 1")
+
     migrate("--pre-deploy", "--rollback-to", old_release())
     with pytest.raises(CommandError, match=r"(?i)foreign key") as error:
         migrate("--rollback-to", old_release())
@@ -188,5 +263,6 @@ def test_orphans_fail_the_rollback_of_a_key_that_lost_its_constraint(
 
     execute("UPDATE shop_book SET shelf_id = NULL")
     migrate("--rollback-to", old_release())
+
     assert schema() == before
     assert column("title") == ["a"]

@@ -16,6 +16,7 @@ from tests.support.sql import column
 def test_long_log_counts_changes_to_rows_but_keeps_schema_changes(
     books: Books, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The first statement fills the log, so the next two are only counted."""
     books.deploy()
     statements: list[Any] = [
         "INSERT INTO shop_book (title) VALUES ('Emma')",
