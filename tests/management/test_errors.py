@@ -350,7 +350,7 @@ def test_destructive_sql_needs_a_stage(books: Books, sql: Any, is_nested: bool) 
         migrate("--pre-deploy")
 
     assert column("title") == ["a"]
-    run("check_migrations", status=1)
+    assert "and would run before" in run("check_migrations", status=1)
 
 
 def test_destructive_sql_runs_pre_deploy_if_it_declares_that_stage(
