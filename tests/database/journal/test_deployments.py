@@ -342,9 +342,8 @@ def test_older_release_does_not_complete_a_newer_deployment(books: Books) -> Non
     books.delete("0002_size")  # The old release doesn't have this file.
     migrate()
 
-    assert read_deployment_statuses() == [
-        "expanded"
-    ]  # It's still between its two stages.
+    # It's still between its two stages.
+    assert read_deployment_statuses() == ["expanded"]
 
 
 def test_pruning_keeps_the_first_part_of_a_conversion(books: Books) -> None:

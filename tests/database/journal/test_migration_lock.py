@@ -107,9 +107,8 @@ def test_atomic_migration_is_recorded_once_if_the_lock_is_lost(
     clusters: Clusters,
 ) -> None:
     """The second process takes the lock and waits for the first one's transaction."""
-    MigrationRecorder(connection).record_applied(
-        "shop", "0000_gone"
-    )  # Not a new database.
+    # With this record, the database isn't new.
+    MigrationRecorder(connection).record_applied("shop", "0000_gone")
     hold = clusters.mark("hold")
     first = clusters.start()
     wait_until(lambda: clusters.runs)
@@ -130,9 +129,8 @@ def test_non_atomic_migration_is_recorded_once_if_the_lock_is_lost(
     clusters: Clusters, project: Project
 ) -> None:
     """Both processes run the migration, but only the one with the lock records it."""
-    MigrationRecorder(connection).record_applied(
-        "shop", "0000_gone"
-    )  # Not a new database.
+    # With this record, the database isn't new.
+    MigrationRecorder(connection).record_applied("shop", "0000_gone")
     path = project.path("shop", "0001_initial")
     path.write_text(f"{path.read_text()}    atomic = False\n")
     hold = clusters.mark("hold")

@@ -607,7 +607,8 @@ def test_backfill_of_a_field_without_a_column_is_refused(
     books.add(Backfill("Book", "links", 1, where=where), atomic=False)
 
     for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
-        assert "have a writable column" in run(*command.split(), status=1)
+        with pytest.raises(CommandError, match="have a writable column"):
+            run(*command.split())
 
     assert applied() == ["0001"]
 
@@ -635,7 +636,8 @@ def test_backfill_that_cannot_match_any_rows_is_refused(
     books.add(Backfill(model, "n", 7), atomic=False)
 
     for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
-        assert "[empty-backfill]" in run(*command.split(), status=1)
+        with pytest.raises(CommandError, match=r"\[empty-backfill\]"):
+            run(*command.split())
     assert "no rows can match" in run("check_migrations", "--all", status=1)
     assert applied() == ["0001"]
 

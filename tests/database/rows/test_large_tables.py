@@ -23,7 +23,7 @@ from django.utils import timezone
 from syzygy.operations import Backfill
 from tests.support.books import Books, rename_by_conversion
 from tests.support.clusters import Clusters
-from tests.support.commands import migrate, roll_out, run
+from tests.support.commands import migrate, roll_out
 from tests.support.fields import money
 from tests.support.interference import (
     before_statement,
@@ -227,7 +227,8 @@ def test_check_fails_until_the_existing_rows_have_their_values(books: Books) -> 
     ):
         migrate("--pre-deploy")
 
-    run("migrate", "--pre-deploy", "--check", status=1)
+    with pytest.raises(SystemExit, match="1"):
+        migrate("--pre-deploy", "--check")
 
     migrate("--pre-deploy")
     migrate("--pre-deploy", "--check")
