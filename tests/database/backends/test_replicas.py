@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from textwrap import dedent
 from typing import Any
 
 import pytest
@@ -171,6 +172,26 @@ def test_each_run_fails_until_the_replica_has_caught_up(
 
     site.replication.resume()
     site.run("migrate", "--pre-deploy")
+
+
+def test_giving_up_on_the_replica_keeps_the_changes_on_the_primary(
+    site: ReplicatedSite,
+) -> None:
+    add_pages = migrations.AddField("Book", "pages", IntegerField(null=True))
+    site.project.add("shop", "0002_pages", [add_pages])
+    site.replication.pause()
+    # The error's code isn't printed, so check it in the process that raises it.
+    script = """
+        from tests.support.commands import migrate
+        from tests.support.diagnostics import refused_with
+
+        with refused_with("lagging-replica"):
+            migrate("--pre-deploy", "--wait", "0.1")
+    """
+
+    site.run("shell", "--command", dedent(script))
+
+    assert site.on_primary("SELECT count(pages) FROM shop_book") == 0
 
 
 @only_postgresql

@@ -1126,7 +1126,6 @@ def test_unapplying_numbers_the_operations_in_reverse_order(books: Books) -> Non
         ("shop.0002_step:1.1", "has no operation or statement 1.1"),
         ("shop.0002_step:PLACE", "followed by an operation number"),
         ("shop.0002_step", "followed by an operation number"),
-        ("shop.0001_step:1", "--resume-at accepts: shop.0002_step"),
     ],
 )
 def test_invalid_resume_at_changes_nothing(
@@ -1148,6 +1147,26 @@ def test_invalid_resume_at_changes_nothing(
         migrate("--resume-at", argument)
 
     assert message in str(error.value)
+    assert read_saved_progress() == entry
+
+
+def test_resume_at_only_accepts_the_interrupted_migration(books: Books) -> None:
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    books.insert(id=1, title="a", sequel=1)
+    books.add(
+        migrations.AddField("Book", "b", char(10, null=True)),
+        migrations.RunSQL("UPDATE shop_book SET title = concat(title, '+')"),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u")),
+        name="unique_title",
+    )
+    with temporary_duplicate_title():
+        assert "Duplicate" in run("migrate", status=1)
+    entry = read_saved_progress()
+
+    with assert_no_changes(), refused_with("not-interrupted") as error:
+        migrate("--resume-at", "shop.0001_step:1")
+
+    assert "--resume-at accepts: shop.0002_unique_title" in str(error.value)
     assert read_saved_progress() == entry
 
 
