@@ -11,14 +11,18 @@ while the name belongs to the new field, or to no field at all.
 
 from collections.abc import Iterator
 
-from django.db.migrations import AddField
+from django.db.migrations import AddField, Migration
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
 from syzygy.analysis.constraints import Definition, find_definitions
 from syzygy.analysis.fields import find_field, get_names, has_table
 from syzygy.analysis.lineage import Lineage, TrackedItem
-from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
+from syzygy.analysis.operation_info import (
+    FieldOrModel,
+    OperationInfo,
+    analyze_migration,
+)
 from syzygy.analysis.states import ModelKey
 
 
@@ -70,6 +74,11 @@ class ReusedNames:
             is_renamed_back = self._lineage.find(old) is self._lineage.find(new)
             if field is not None and not is_renamed_back:
                 yield new, field
+
+
+def assigns_names(migration: Migration) -> bool:
+    """Return whether a migration adds or renames anything, and so may reuse a name."""
+    return any(info.added or info.renamed for info in analyze_migration(migration))
 
 
 def _find_uses(

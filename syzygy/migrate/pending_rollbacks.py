@@ -66,13 +66,15 @@ def begin(planner: Planner) -> None:
     if rollback and is_first_stage:
         with releases.using_shared_journal(journal) as shared_journal:
             shared_journal.mark_rollback_target(rollback.records)
+    superseded = _find_superseded(planner)
     if _is_rolling_back(planner):
-        _record(planner, _get_target(planner), in_first_stage=is_first_stage)
+        target = _get_target(planner)
+        _record(planner, target, superseded, in_first_stage=is_first_stage)
     else:
         # Deploying again cancels a --rollback-to. Record that now, so that the
         # rollback has to start over even if this deployment fails halfway.
-        for pending_rollback in filter(_names_release, _find_canceled(planner)):
-            _cancel(planner, pending_rollback)
+        for entry in filter(_names_release, _select_canceled(planner, superseded)):
+            _cancel(planner, entry)
 
 
 def end(planner: Planner) -> None:
@@ -81,10 +83,12 @@ def end(planner: Planner) -> None:
     The command may have begun a rollback, finished one or canceled one. The entry for
     its own rollback is only kept if another command is needed to finish that rollback.
     """
-    for pending_rollback in _find_canceled(planner):
-        _cancel(planner, pending_rollback)
+    superseded = _find_superseded(planner)
+    for entry in _select_canceled(planner, superseded):
+        _cancel(planner, entry)
+        superseded.remove(entry)
     target = _get_target(planner) if _needs_second_stage(planner) else None
-    _record(planner, target, in_first_stage=False)
+    _record(planner, target, superseded, in_first_stage=False)
 
 
 def _is_rolling_back(planner: Planner) -> bool:
@@ -93,13 +97,13 @@ def _is_rolling_back(planner: Planner) -> bool:
     return planner.request.goal is Goal.MIGRATION and planner.schedule.is_backward
 
 
-def _find_canceled(planner: Planner) -> list[Entry]:
+def _select_canceled(planner: Planner, superseded: list[Entry]) -> list[Entry]:
     """Return the entries of the rollbacks that a forward command cancels."""
     if _is_rolling_back(planner):
         return []
     # "migrate APP NAME" may finish a rollback with nothing left to unapply.
     finished = _get_target(planner) if planner.request.goal is Goal.MIGRATION else None
-    return [entry for entry in _find_superseded(planner) if entry.owner != finished]
+    return [entry for entry in superseded if entry.owner != finished]
 
 
 def _cancel(planner: Planner, pending_rollback: Entry) -> None:
@@ -117,15 +121,18 @@ def _cancel(planner: Planner, pending_rollback: Entry) -> None:
 
 
 def _record(
-    planner: Planner, target: tuple[str, str] | None, *, in_first_stage: bool
+    planner: Planner,
+    target: tuple[str, str] | None,
+    superseded: list[Entry],
+    *,
+    in_first_stage: bool,
 ) -> None:
     """Record a rollback to ``target`` in the journal, unless ``target`` is ``None``.
 
-    Either way, delete the entries for any other rollbacks that the command finishes or
-    gives a new target.
+    Either way, delete the other ``superseded`` entries, which are for rollbacks that
+    the command finishes or gives a new target.
     """
     journal = planner.journal
-    superseded = _find_superseded(planner)
     if target and journal.exists():
         key = EntryKey(EntryKind.PENDING_ROLLBACK, "", target[0])
         definition = {"fake": planner.request.is_fake, "in_first_stage": in_first_stage}
