@@ -1,8 +1,9 @@
-"""The recipes in ``docs/adopting.rst`` work."""
+"""Follow the instructions in ``docs/adopting.rst``."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 from django.db import connection, migrations
@@ -19,61 +20,64 @@ from tests.support.fields import char
 from tests.support.processes import ForkServer
 from tests.support.sql import applied, execute, find_sync_triggers
 
-NEW_MODELS = """\
-class Product(models.Model):
-    name = models.CharField(max_length=100)
-    sku = models.CharField(max_length=20, default="none")
-"""
-OLD_TESTS = """\
-from django.db import connection
-from django.test import TestCase
-
-from shop.models import Product
-
-
-class ProductTests(TestCase):
-    def test_create(self):
-        Product.objects.create(name="Lamp", price=5)
-        with connection.cursor() as cursor:
-            cursor.execute("SELECT price, sku FROM shop_product")
-            self.assertEqual(cursor.fetchall(), [(5, "none")])
-"""
-
 
 @pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
 def test_old_release_passes_its_tests_with_the_transitional_schema(
     tmp_path: Path, processes: ForkServer
 ) -> None:
+    """The new release adds "sku" to the example shop's product and removes "price"."""
     old = Shop(ROOT / "docs" / "examples" / "shop", tmp_path / "old", processes)
     name = str(tmp_path / "test_shop")
     old.write(
         "config/settings.py",
         f"DATABASES['default'].update(NAME={name!r}, TEST={{'NAME': {name!r}}})",
     )
-    old.write("shop/tests.py", OLD_TESTS)
+    old_tests = dedent("""
+        from django.db import connection
+        from django.test import TestCase
+
+        from shop.models import Product
+
+
+        class ProductTests(TestCase):
+            def test_create(self):
+                Product.objects.create(name="Lamp", price=5)
+                with connection.cursor() as cursor:
+                    cursor.execute("SELECT price, sku FROM shop_product")
+                    self.assertEqual(cursor.fetchall(), [(5, "none")])
+    """)
+    old.write("shop/tests.py", old_tests)
     new = Shop(old.folder, tmp_path / "new", processes)
-    new.write("shop/models.py", NEW_MODELS)
+    new_model = dedent("""
+        class Product(models.Model):
+            name = models.CharField(max_length=100)
+            sku = models.CharField(max_length=20, default="none")
+    """)
+    new.write("shop/models.py", new_model)
     succeed(new, "makemigrations")
 
     succeed(old, "migrate")
     succeed(new, "migrate --pre-deploy")
     assert "Ran 1 test" in succeed(old, "test --keepdb")
 
-    # Only one of the start-up gates lets the new release start.
+    # The removal is still pending, so a startup check only passes with --pre-deploy.
     assert new.run("python manage.py migrate --check") == ("", 1)
     assert "[ ] 0003" in succeed(new, "showmigrations")
     succeed(new, "migrate --check --pre-deploy")
 
 
-def test_removing_syzygy_leaves_the_database_of_plain_django(books: Books) -> None:
+def test_uninstalling_syzygy_leaves_the_same_database_as_plain_django(
+    books: Books,
+) -> None:
+    """Finish the deployment, and then run the page's SQL for uninstalling Syzygy."""
     books.deploy(shelf=char())
     books.insert(title="Emma", shelf="x")
-    books.add(migrations.RemoveField("Book", "shelf"))
+    books.add(migrations.RemoveField("Book", "shelf"), name="remove_shelf")
     books.add(*rename_by_conversion("title", "name", char(default="")))
     books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
     books.add(Backfill("Book", "pages", 1), atomic=False)
     migrate("--pre-deploy")
-    assert "0002" not in applied()
+    assert "0002" not in applied()  # 0002_remove_shelf is postponed.
     assert read_status()["next"] != "Nothing."
 
     migrate()

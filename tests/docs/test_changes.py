@@ -1,4 +1,8 @@
-"""The recipes in ``changes.rst`` and ``data-migrations.rst`` suit both releases."""
+"""Follow the recipes in ``changes.rst`` and ``data-migrations.rst`` with two releases.
+
+Each test starts from the example shop in ``docs/examples/shop``, which has customers 1
+and 2 and products 1 (a lamp) and 2 (a chair).
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from textwrap import indent
+from textwrap import dedent, indent
 
 import django
 import pytest
@@ -27,17 +31,9 @@ PAGE = "".join(
     (ROOT / "docs" / name).read_text()
     for name in ("changes.rst", "data-migrations.rst")
 )
-PRE_DEPLOY = "python manage.py migrate --pre-deploy"
-PRODUCT_WITH_KEYS = """
-class Product(models.Model):
-    name = models.CharField(max_length=100)
-    price = models.IntegerField()
-    buyer = models.ForeignKey(Customer, models.SET_NULL, null=True, db_constraint=False)
-    fans = models.ManyToManyField(Customer, related_name="likes", db_constraint=False)
-"""
 
 
-def read_page(start: str, end: str = PRE_DEPLOY) -> str:
+def read_page(start: str, end: str = "python manage.py migrate --pre-deploy") -> str:
     """Return the text between two phrases, by default up to the next deployment."""
     position = PAGE.index(start)
     return PAGE[position : PAGE.index(end, position)] + "\n"
@@ -51,13 +47,13 @@ def evaluate(release: Shop, expression: str) -> str:
 
 @dataclass
 class Releases:
-    """Two copies of the shop with one database."""
+    """Two checkouts of the example shop that share a database."""
 
     old: Shop
     new: Shop
 
-    def pre_deploy(self, recipe: str) -> None:
-        """Follow a recipe in the new release, and run the first stage."""
+    def follow_and_pre_deploy(self, recipe: str) -> None:
+        """Follow a recipe in the new release and run ``migrate --pre-deploy``."""
         follow_story(self.new, recipe)
         succeed(self.new, "check")
         assert "no errors" in succeed(self.new, "check_migrations")
@@ -66,6 +62,7 @@ class Releases:
 
 @pytest.fixture
 def releases(tmp_path: Path, processes: ForkServer) -> Releases:
+    """Two identical releases of the deployed shop, with its sample rows loaded."""
     old = Shop(ROOT / "docs" / "examples" / "shop", tmp_path / "old", processes)
     name = str(tmp_path / "shop.db")
     old.write("config/settings.py", f"DATABASES['default']['NAME'] = {name!r}")
@@ -77,12 +74,18 @@ def releases(tmp_path: Path, processes: ForkServer) -> Releases:
 def test_old_release_deletes_a_row_that_a_new_model_refers_to(
     releases: Releases,
 ) -> None:
+    """The recipe adds ``Review``, whose foreign key isn't enforced until the end.
+
+    Its post-deploy migration deletes the reviews of customers who no longer exist.
+    """
     old, new = releases.old, releases.new
-    releases.pre_deploy(read_page(".. _new-foreign-key:"))
+    releases.follow_and_pre_deploy(read_page(".. _new-foreign-key:"))
+
     evaluate(new, "[Review.objects.create(customer_id=pk) for pk in (1, 2)]")
     evaluate(old, "Customer.objects.get(pk=1).delete()")
 
     succeed(new, "migrate")
+
     assert evaluate(new, "Review.objects.get().customer_id") == "2"
     output, _ = new.run(
         'python manage.py shell -c "Review.objects.create(customer_id=1)"'
@@ -91,23 +94,43 @@ def test_old_release_deletes_a_row_that_a_new_model_refers_to(
 
 
 def test_old_release_deletes_rows_that_new_fields_refer_to(releases: Releases) -> None:
+    """The page's SQL cleans up orphaned references before the constraints are added.
+
+    The shop starts with customers 1 and 2 and products 1 and 2.
+    """
     old, new = releases.old, releases.new
     recipe = read_page(".. _new-foreign-key:", ".. A fresh shop.")
     blocks = list(find_blocks(recipe))
     queries = [text for language, _, text in blocks if language == "sql"]
     [(path, cleanup)] = [(path, text) for _, path, text in blocks if "RunSQL" in text]
-    new.write("shop/models.py", PRODUCT_WITH_KEYS)
+
+    model = dedent("""
+        class Product(models.Model):
+            name = models.CharField(max_length=100)
+            price = models.IntegerField()
+            buyer = models.ForeignKey(
+                Customer, models.SET_NULL, null=True, db_constraint=False
+            )
+            fans = models.ManyToManyField(
+                Customer, related_name="likes", db_constraint=False
+            )
+    """)
+    new.write("shop/models.py", model)
     succeed(new, "makemigrations --name review")
+    # Run the SQL for both new fields in the recipe's post-deploy migration.
     new.write(path, cleanup.replace("(DELETE_ORPHANS", f"({queries}"))
-    new.write("shop/models.py", PRODUCT_WITH_KEYS.replace(", db_constraint=False", ""))
+    new.write("shop/models.py", model.replace(", db_constraint=False", ""))
     succeed(new, "makemigrations")
+
     assert "no errors or warnings" in succeed(new, "check_migrations")
     assert not find_warnings(succeed(new, "migrate --pre-deploy"))
+
     evaluate(new, "[Product.objects.create(price=1, buyer_id=pk) for pk in (1, 2)]")
     evaluate(new, "[product.fans.add(1, 2) for product in Product.objects.all()]")
     evaluate(old, "[each.objects.get(pk=1).delete() for each in (Customer, Product)]")
 
     succeed(new, "migrate")
+
     rows = "*Product.objects.order_by('pk').values_list('pk', 'buyer', 'fans')"
     assert evaluate(new, rows) == "(2, None, 2) (3, None, 2) (4, 2, 2)"
     for write in ("update(buyer_id=1)", "first().fans.add(1)"):
@@ -117,24 +140,32 @@ def test_old_release_deletes_rows_that_new_fields_refer_to(releases: Releases) -
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="DB_CASCADE is new in Django 6.1.")
 def test_database_cascades_for_the_old_release(releases: Releases) -> None:
+    """The recipe adds ``Review``, with a DB_CASCADE foreign key to the customer."""
     old, new = releases.old, releases.new
     recipe = read_page("With Django 6.1, the database", ".. A fresh shop.")
     follow_story(new, recipe)
     succeed(new, "makemigrations")
     succeed(new, "migrate --pre-deploy")
+
     evaluate(new, "[Review.objects.create(customer_id=pk) for pk in (1, 2)]")
     evaluate(old, "Customer.objects.get(pk=1).delete()")
     assert evaluate(new, "Review.objects.get().customer_id") == "2"
     succeed(new, "migrate")
 
+    # As the page warns, the key can't point to a model that uses plain CASCADE.
     follow_story(new, recipe.replace("(Customer,", "(Order,"))
     output, _ = new.run("python manage.py check")
     assert "fields.E323" in output
 
 
-def test_each_product_gets_a_slug_of_its_own(releases: Releases) -> None:
+def test_each_product_gets_its_own_slug(releases: Releases) -> None:
+    """The recipe backfills each missing slug with the product's name and ID.
+
+    The shop starts with two products, a lamp and a chair.
+    """
     old, new = releases.old, releases.new
-    releases.pre_deploy(read_page("Add a unique slug\n"))
+    releases.follow_and_pre_deploy(read_page("Add a unique slug\n"))
+
     evaluate(old, "[Product.objects.create(name='Lamp', price=n) for n in (1, 2)]")
     evaluate(new, "Product.objects.create(name='Desk', price=3, slug='desk')")
     slugs = "*Product.objects.order_by('pk').values_list('slug', flat=True)"
@@ -144,40 +175,51 @@ def test_each_product_gets_a_slug_of_its_own(releases: Releases) -> None:
     assert evaluate(new, slugs) == "lamp-1 chair-2 lamp-3 lamp-4 desk"
 
 
-PRODUCT = """\
-class Product(models.Model):
-    name = models.CharField(max_length=100)
-    price = models.IntegerField()
-    cents = models.IntegerField(null=True)
-"""
-
-
 @pytest.mark.parametrize(
-    "mistake",
-    [None, (", where=Q()", ""), (', "cents"}', "}"), ("def save", "def unused")],
-    ids=["right", "no where", "no update_fields", "no save"],
+    ("edit", "expected"),
+    [
+        # The text to replace in the recipe, its replacement, and pytest's output.
+        pytest.param(("", ""), "1 passed", id="unchanged"),
+        pytest.param((", where=Q()", ""), "AssertionError", id="no where"),
+        pytest.param((', "cents"}', "}"), "AssertionError", id="no update_fields"),
+        pytest.param(("def save", "def unused"), "AssertionError", id="no save"),
+    ],
 )
-def test_example_of_a_test_passes_only_the_right_form(
-    releases: Releases, monkeypatch: pytest.MonkeyPatch, mistake: tuple[str, str] | None
+def test_example_test_catches_mistakes_in_the_derive_recipe(
+    releases: Releases,
+    monkeypatch: pytest.MonkeyPatch,
+    edit: tuple[str, str],
+    expected: str,
 ) -> None:
-    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)  # It has options of this suite.
+    """Run the test in the manual's section "Test a data migration" with pytest."""
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)  # Those are for this suite.
     new = releases.new
-    model = PRODUCT + indent(read_release("Derive").methods, "    ")
+    model = dedent("""
+        class Product(models.Model):
+            name = models.CharField(max_length=100)
+            price = models.IntegerField()
+            cents = models.IntegerField(null=True)
+    """)
+    model += indent(read_release("Derive").methods, "    ")
     backfill = read_page("How to read the examples\n", "The other examples")
-    if mistake:
-        model, backfill = model.replace(*mistake), backfill.replace(*mistake)
-    new.write("shop/models.py", model)
+    new.write("shop/models.py", model.replace(*edit))
     succeed(new, "makemigrations")
-    follow_story(new, backfill)
+    follow_story(new, backfill.replace(*edit))
     follow_story(new, PAGE[PAGE.index("Test a data migration\n") :])
+
     command = [sys.executable, "-m", "pytest", "--ds=config.settings"]
     result = subprocess.run(
         command, cwd=new.folder, check=False, capture_output=True, text=True
     )
-    assert ("AssertionError" if mistake else "1 passed") in result.stdout
+
+    assert expected in result.stdout
 
 
 def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
+    """``Customer``, which has many favorite products, is renamed to ``Client``.
+
+    A plain rename is rejected. With the recipe, both releases see the same favorites.
+    """
     old, new = releases.old, releases.new
     recipe = "Give the join table a ``through`` model"
     history = read_page("Rename a model with a many-to-many relation\n", recipe)
@@ -190,7 +232,7 @@ def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
     output, _ = new.run("python manage.py makemigrations --noinput")
     assert "Rename a model with a many-to-many relation" in output
 
-    releases.pre_deploy(read_page(recipe))
+    releases.follow_and_pre_deploy(read_page(recipe))
     evaluate(old, "Customer.objects.get(pk=2).favorites.add(1)")
     evaluate(new, "Client.objects.get(pk=2).favorites.add(2)")
     pairs = "sorted({}.objects.values_list('pk', 'favorites'))"
@@ -201,6 +243,7 @@ def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
 
 
 def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
+    """The recipe removes ``phone`` from the state only, so its two values survive."""
     old, new = releases.old, releases.new
     # The page's field isn't unique, so an earlier deployment makes it so.
     history = read_page(".. _keeping-data:", "Then delete the field")
@@ -210,19 +253,25 @@ def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
     follow_story(new, history)
     succeed(old, "migrate")
 
-    # That deployment has taken the number of the recipe's first migration.
+    # That deployment used the number 0002, so renumber the recipe's migrations.
     recipe = read_page(".. _keeping-data:")
     recipe = recipe.replace("0003_", "0004_").replace("0002_", "0003_")
-    releases.pre_deploy(recipe.replace('db_default=""', "unique=True, null=True"))
+    releases.follow_and_pre_deploy(
+        recipe.replace('db_default=""', "unique=True, null=True")
+    )
+
     evaluate(new, "[Customer.objects.create(name=name) for name in 'ab']")
     succeed(new, "migrate")
     evaluate(new, "[Customer.objects.create(name=name) for name in 'cd']")
     assert evaluate(old, "Customer.objects.filter(phone__isnull=False).count()") == "2"
 
 
-def test_kept_column_is_not_dropped_by_the_same_rollout(releases: Releases) -> None:
+def test_kept_column_is_not_dropped_in_the_same_deployment(releases: Releases) -> None:
+    """The recipe's two releases are deployed at once, despite the required stop."""
     follow_story(releases.new, read_page(".. _keeping-data:"))
     follow_story(releases.new, read_page("In a later release, drop the column"))
-    output, code = releases.new.run(PRE_DEPLOY)
+
+    output, code = releases.new.run("python manage.py migrate --pre-deploy")
+
     assert code == 1
     assert "waiting for the post-deploy migration shop.0003_forget_phone" in output

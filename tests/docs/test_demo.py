@@ -1,4 +1,4 @@
-"""The demo in ``docs/demo``."""
+"""Run the demo in ``docs/demo``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DEMO = ROOT / "docs" / "demo"
 
 
 def start_demo(folder: Path) -> subprocess.Popen[str]:
-    """Start the demo in a process group of its own, with its files in the folder."""
+    """Start the demo in its own process group, with ``folder`` for temporary files."""
     return subprocess.Popen(
         [sys.executable, str(DEMO / "run.py")],
         env=os.environ | {"TMPDIR": str(folder), "PYTHONPATH": str(ROOT)},
@@ -30,19 +30,23 @@ def start_demo(folder: Path) -> subprocess.Popen[str]:
     )
 
 
-def check_nothing_left(folder: Path, group: int) -> None:
+def assert_no_files_or_processes_remain(folder: Path, group: int) -> None:
     assert list(folder.iterdir()) == []
     with pytest.raises(ProcessLookupError):
         os.killpg(group, 0)
 
 
 def test_requests_fail_only_with_plain_django(tmp_path: Path) -> None:
+    """The demo deploys the same release with Syzygy and then with plain Django."""
     with start_demo(tmp_path) as demo:
         output, _ = demo.communicate(timeout=120)
+
     assert demo.returncode == 0, output
-    first, second = re.findall(r"^(\d+) requests failed", output, re.MULTILINE)
-    assert first == "0" != second
-    check_nothing_left(tmp_path, demo.pid)
+    failures = re.findall(r"^(\d+) requests failed", output, re.MULTILINE)
+    with_syzygy, with_django = failures
+    assert with_syzygy == "0"
+    assert with_django != "0"
+    assert_no_files_or_processes_remain(tmp_path, demo.pid)
 
 
 def test_interrupted_demo_leaves_nothing_behind(tmp_path: Path) -> None:
@@ -50,10 +54,11 @@ def test_interrupted_demo_leaves_nothing_behind(tmp_path: Path) -> None:
         assert any("Release 1 starts" in line for line in demo.stdout or ())
         os.killpg(demo.pid, signal.SIGINT)
         assert demo.wait(20) == 1
-    check_nothing_left(tmp_path, demo.pid)
+
+    assert_no_files_or_processes_remain(tmp_path, demo.pid)
 
 
-def test_migrations_are_those_of_makemigrations(tmp_path: Path) -> None:
+def test_demo_has_no_missing_migrations(tmp_path: Path) -> None:
     environment = {
         "DEMO_APPS": "syzygy shop",
         "DEMO_DATABASE": str(tmp_path / "shop.db"),

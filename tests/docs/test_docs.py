@@ -1,14 +1,15 @@
-"""Run the examples in the documentation, and compare the output of its commands.
+"""Run the examples in the documentation and check their output.
 
-Each page starts from the shop in ``docs/examples/shop``, with its database and a git
-repository. So does what follows a comment ``.. A fresh shop.`` in a page. There,
+Each page starts from the shop in ``docs/examples/shop``, with a database and a Git
+repository. The comment ``.. A fresh shop.`` starts over, and the text between two fresh
+starts is called a story. Its code blocks are handled as follows:
 
-- a Python block is the file that the comment in its first line names, or a part of it:
-  then its classes replace those of the same name;
-- the lines of a ``console`` block that begin with ``$`` are run. What they print has to
-  be what the block shows, in which ``...`` stands for anything;
-- of other blocks, such as YAML, the commands of ``manage.py`` are run, with
-  ``--rollback-to RELEASE`` naming the shop that the page started from. Blocks that name
+- A Python block is written to the file named in the comment on its first line. If it's
+  only part of a file, its classes replace those of the same name.
+- In a ``console`` block, the lines that start with ``$`` are run. Their output must
+  match the rest of the block, where ``...`` stands for any text.
+- In other blocks, such as YAML, any ``manage.py`` commands are run, and
+  ``--rollback-to RELEASE`` means the shop that the story started from. Blocks that name
   a ``.sh`` file are left to ``test_pipelines.py``.
 """
 
@@ -35,7 +36,7 @@ PAGES = [
     ROOT / "README.rst",
     ROOT / "CONTRIBUTING.rst",
 ]
-# The commands of these pages need servers. Other tests run them.
+# The commands on these pages need servers, so other tests run them.
 WITH_SERVERS = {"clusters", "mysql"}
 STORIES = {
     f"{page.stem}-{number}": story
@@ -47,8 +48,10 @@ STORIES = {
 
 
 @pytest.fixture(scope="session")
-def deployed(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) -> Path:
-    """The shop as it is deployed, with some orders."""
+def deployed_shop(
+    tmp_path_factory: pytest.TempPathFactory, processes: ForkServer
+) -> Path:
+    """Return the folder of a migrated shop with some orders and a Git repository."""
     require_program("git")
     shop = Shop(
         ROOT / "docs" / "examples" / "shop", tmp_path_factory.mktemp("docs"), processes
@@ -72,13 +75,18 @@ def deployed(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) ->
 @pytest.mark.slow
 @pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
 @pytest.mark.parametrize("name", STORIES)
-def test_commands_of_a_page_print_what_it_shows(
-    name: str, deployed: Path, tmp_path: Path, processes: ForkServer
+def test_commands_print_what_the_page_shows(
+    name: str, deployed_shop: Path, tmp_path: Path, processes: ForkServer
 ) -> None:
-    shop = Shop(deployed, tmp_path, processes)
+    """Write the files that part of a page shows, and run its commands.
+
+    ``follow_story()`` asserts that each command prints what the page says it does.
+    """
+    shop = Shop(deployed_shop, tmp_path, processes)
     flags = doctest.ELLIPSIS
-    if name.startswith("README"):  # It shows prose as a terminal wraps it.
+    if name.startswith("README"):  # Its output is wrapped, as in a terminal.
         flags |= doctest.NORMALIZE_WHITESPACE
+
     follow_story(shop, STORIES[name], flags)
 
 
@@ -86,11 +94,13 @@ def test_commands_of_a_page_print_what_it_shows(
 def test_settings_that_a_page_names_exist(page: Path) -> None:
     text = page.read_text()
     names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text))
+
     assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB", "SYZYGY_TEST_TERMINAL"}
 
 
 @pytest.mark.slow
 def test_sections_that_messages_name_exist() -> None:
+    """Some messages refer to a section, as in 'See "Seed" in the documentation'."""
     text = "".join(page.read_text() for page in PAGES)
     headings = set(re.findall(r"^(.+)\n[=~-]{4,}$", text, re.MULTILINE))
     named = set()
@@ -98,6 +108,7 @@ def test_sections_that_messages_name_exist() -> None:
         for node in ast.walk(ast.parse(module.read_text())):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
                 named.update(re.findall(r'"([^"]+)" in the documentation', node.value))
+
     assert named
     assert named <= headings
 

@@ -1,4 +1,4 @@
-"""The SQL, the journal rows and the paths on the page "How it works" are real."""
+"""Check the SQL, journal rows and paths in ``docs/how-it-works.rst``."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tests.support.sql import query
 PAGE = (ROOT / "docs" / "how-it-works.rst").read_text()
 
 
-def run_stage(*options: str) -> list[str]:
-    """Run a stage, and return the statements on the table that its plan has."""
+def migrate_and_read_sql(*options: str) -> list[str]:
+    """Run ``migrate`` and return the ALTER TABLE statements in its plan."""
     plan = migrate(*options, "--plan", "--verbosity=2")
     migrate(*options)
     plan = plan.replace(" CASCADE", "")  # Django 5.2 drops a column with CASCADE.
@@ -28,7 +28,9 @@ def run_stage(*options: str) -> list[str]:
 
 
 @only_postgresql
-def test_example_has_the_sql_and_the_journal_of_the_page(books: Books) -> None:
+def test_example_produces_the_sql_and_journal_entries_that_the_page_shows(
+    books: Books,
+) -> None:
     project = books.project
     fields: list[Any] = [
         ("id", BigAutoField(primary_key=True)),
@@ -42,22 +44,30 @@ def test_example_has_the_sql_and_the_journal_of_the_page(books: Books) -> None:
     removal = migrations.RemoveField("customer", "phone")
     project.add("shop", "0002_customer_language", [addition])
     project.add("shop", "0003_remove_customer_phone", [removal])
-    before, after = (text.splitlines() for _, _, text in find_blocks(PAGE))
+
+    # The page has a block of SQL for each stage, and a table of journal entries.
+    pre_deploy_sql, post_deploy_sql = (
+        text.splitlines() for _, _, text in find_blocks(PAGE)
+    )
     lines = re.findall(r"^(?:migration  |000\d_).*", PAGE, re.MULTILINE)
     columns, *rows = (tuple(re.split("  +", line)) for line in lines)
-    entries = f"SELECT {', '.join(columns)} FROM syzygy_temporary_change ORDER BY id"
+    select_entries = (
+        f"SELECT {', '.join(columns)} FROM syzygy_temporary_change ORDER BY id"
+    )
 
-    assert run_stage("--pre-deploy") == before
-    assert query(entries) == rows
+    assert migrate_and_read_sql("--pre-deploy") == pre_deploy_sql
+    assert query(select_entries) == rows
     assert query("SELECT status FROM syzygy_rollout") == [("expanded",)]
-    assert run_stage() == after
-    assert query(entries) == []
+
+    assert migrate_and_read_sql() == post_deploy_sql
+    assert query(select_entries) == []
     assert query("SELECT status FROM syzygy_rollout") == [("complete",)]
 
 
-def test_files_of_the_features_exist() -> None:
+def test_paths_in_the_table_of_features_exist() -> None:
     _, _, table = PAGE.partition("* - Feature")
     paths = re.findall(r"``([\w/]+(?:/|\.py))``", table)
+
     assert paths
     assert [path for path in paths if not (ROOT / "syzygy" / path).exists()] == []
 

@@ -11,6 +11,7 @@ from django.db import OperationalError, connection, migrations
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import IntegerField, Q
 
+from syzygy import Stage
 from syzygy.database.rows import batches
 from syzygy.operations import Backfill
 from tests.support.books import Books
@@ -27,9 +28,11 @@ def test_rows_of_the_old_release_share_a_callable_default_unless_it_is_unique(
     books.deploy()
     field = char(64, default=secrets.token_hex, unique=is_unique)
     books.add(migrations.AddField("Book", "token", field))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('a'), ('b'), ('c')")
     migrate()
+
     assert len(set(column("token"))) == distinct_tokens
 
 
@@ -47,43 +50,58 @@ def test_old_release_truncates_the_items_of_a_widened_array(books: Books) -> Non
     book = old_model.objects.get()
     book.save(update_fields=["title"])
     assert column("tags") == [["abcdefgh"]]
+
     book.save()
     assert column("tags") == [["abc"]]
 
 
-def write_to_first_book(*arguments: Any) -> None:
-    """Rename a book as a client that gives up if the row is locked."""
+def rename_first_book_unless_locked(*arguments: Any) -> None:
+    """Set the first title to "client" from another connection, unless it's locked."""
     client = connection.copy()
     with closing(client), client.cursor() as cursor, suppress(OperationalError):
         cursor.execute("SELECT id FROM shop_book WHERE id = 1 FOR UPDATE NOWAIT")
         cursor.execute("UPDATE shop_book SET title = 'client' WHERE id = 1")
 
 
-def repair_and_wait(apps: Any, editor: Any) -> None:
+def repair_all_then_let_client_write(apps: Any, editor: Any) -> None:
+    """Set negative page counts to 0, and then let a client try to write."""
     apps.get_model("shop", "Book").objects.filter(pages__lt=0).update(pages=0)
-    write_to_first_book()
+    rename_first_book_unless_locked()
 
 
-def repair_row(book: Any) -> int:
+def repair_row_and_let_client_write(book: Any) -> int:
+    """Return 0. Once the first batch is done, also let a client try to write."""
     if book.pk > batches.SMALLEST_BATCH:
-        write_to_first_book()
+        rename_first_book_unless_locked()
     return 0
 
 
 @only_servers
-@pytest.mark.parametrize("is_backfill", [False, True])
-def test_atomic_data_migration_keeps_rows_locked_but_a_backfill_does_not(
-    books: Books, is_backfill: bool
-) -> None:
+def test_atomic_data_migration_keeps_rows_locked(books: Books) -> None:
+    """After the UPDATE, a client tries to rename the first book but finds it locked."""
     books.deploy(*["'a', -1"] * (batches.SMALLEST_BATCH + 1), pages=IntegerField())
-    if is_backfill:
-        where = Q(pages__lt=0)
-        books.add(
-            Backfill("Book", "pages", from_row=repair_row, where=where), atomic=False
-        )
-    else:
-        books.add(migrations.RunPython(repair_and_wait), stage="post_deploy")
+    books.add(
+        migrations.RunPython(repair_all_then_let_client_write), stage=Stage.POST_DEPLOY
+    )
+
     migrate("--pre-deploy")
     migrate()
+
     assert set(column("pages")) == {0}
-    assert column("title")[0] == ("client" if is_backfill else "a")
+    assert column("title")[0] == "a"
+
+
+@only_servers
+def test_backfill_releases_the_rows_of_earlier_batches(books: Books) -> None:
+    """During the second batch, a client renames the first book to "client"."""
+    books.deploy(*["'a', -1"] * (batches.SMALLEST_BATCH + 1), pages=IntegerField())
+    backfill = Backfill(
+        "Book", "pages", from_row=repair_row_and_let_client_write, where=Q(pages__lt=0)
+    )
+    books.add(backfill, atomic=False)
+
+    migrate("--pre-deploy")
+    migrate()
+
+    assert set(column("pages")) == {0}
+    assert column("title")[0] == "client"

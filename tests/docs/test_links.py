@@ -1,32 +1,23 @@
-"""The pages render with docutils alone, as on GitHub, and their links lead somewhere.
+"""The pages render with docutils alone, as on GitHub, and have no broken links.
 
-The links are plain ones, so Sphinx doesn't check them.
+Sphinx doesn't check these links, because they're plain URLs rather than references.
 """
 
 from __future__ import annotations
 
 import re
-from functools import cache
 from pathlib import Path
-from typing import Any
 
 import pytest
 from docutils import nodes
-from docutils.core import publish_doctree
 
 from tests.support import ROOT
+from tests.support.pages import render
 
 PAGES = sorted([*ROOT.glob("*.rst"), *ROOT.glob("docs/*.rst")])
-# It takes its text from the docstrings, which only Sphinx can do.
+# This page includes the docstrings, which only Sphinx can do.
 API_REFERENCE = ROOT / "docs" / "api.rst"
-ERROR_LEVEL = 2  # Docutils calls this level a warning.
-
-
-@cache
-def render(page: Path) -> Any:
-    """Return the tree of a page. It keeps the messages of docutils, and prints none."""
-    settings = {"warning_stream": False, "halt_level": 5, "syntax_highlight": "none"}
-    return publish_doctree(page.read_text(), settings_overrides=settings)
+WARNING_LEVEL = 2
 
 
 def name_page(page: Path) -> str:
@@ -34,10 +25,11 @@ def name_page(page: Path) -> str:
 
 
 @pytest.mark.parametrize("page", sorted({*PAGES} - {API_REFERENCE}), ids=name_page)
-def test_page_needs_no_sphinx(page: Path) -> None:
+def test_page_renders_without_sphinx(page: Path) -> None:
     document = render(page)
+
     messages = [*document.parse_messages, *document.transform_messages]
-    assert [each.astext() for each in messages if each["level"] >= ERROR_LEVEL] == []
+    assert [each.astext() for each in messages if each["level"] >= WARNING_LEVEL] == []
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_page)
@@ -51,6 +43,7 @@ def test_each_link_leads_to_its_anchor(page: Path) -> None:
         target = (page.parent / name).resolve() if name else page
         if not target.exists() or (anchor and anchor not in render(target).ids):
             broken.append(address)
+
     assert broken == []
 
 
@@ -58,4 +51,5 @@ def test_index_lists_each_page() -> None:
     index = ROOT / "docs" / "index.rst"
     listed = re.findall(r"^- `[^`]*<([\w-]+\.rst)>`__", index.read_text(), re.MULTILINE)
     names = {page.name for page in ROOT.glob("docs/*.rst")}
+
     assert sorted(listed) == sorted(names - {index.name})

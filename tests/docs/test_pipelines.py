@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 
@@ -25,15 +26,9 @@ pytestmark = [
 EXAMPLES = ROOT / "docs" / "examples"
 PAGE = (ROOT / "docs" / "pipelines.rst").read_text()
 SCRIPTS = {name: text for _, name, text in find_blocks(PAGE)}
-# Replace the phone column with an email column.
-NEW_MODEL = """
-class Customer(models.Model):
-    name = models.CharField(max_length=100)
-    email = models.CharField(max_length=20, default="")
-"""
 
 
-def run_script(shop: Shop, name: str, **variables: str) -> int:
+def run_documented_script(shop: Shop, name: str, **variables: str) -> int:
     """Run one of the page's scripts in the new release's checkout."""
     require_program("jq")
     python = shlex.quote(sys.executable)
@@ -55,8 +50,14 @@ def run_script(shop: Shop, name: str, **variables: str) -> int:
     )
 
 
-def build_releases(folder: Path, processes: ForkServer, *, labels: bool) -> Shop:
-    """Make the old release live, and return the checkout of an undeployed new one."""
+def prepare_release_replacing_phone_with_email(
+    folder: Path, processes: ForkServer, *, labels: bool
+) -> Shop:
+    """Make the old release live, and return the checkout of an undeployed new one.
+
+    The new release replaces the customer's phone with an email. The file "live" names
+    the release that's serving requests.
+    """
     shop = Shop(EXAMPLES / "shop", folder, processes)
     shop.folder = shop.folder.rename(folder / "new")
     shutil.copytree(EXAMPLES / "kubernetes", shop.folder, dirs_exist_ok=True)
@@ -67,25 +68,32 @@ def build_releases(folder: Path, processes: ForkServer, *, labels: bool) -> Shop
     succeed(shop, "migrate")
     shutil.copytree(shop.folder, folder / "old")
     (folder / "live").write_text("old")
-    shop.write("shop/models.py", NEW_MODEL)
+    new_model = dedent("""
+        class Customer(models.Model):
+            name = models.CharField(max_length=100)
+            email = models.CharField(max_length=20, default="")
+    """)
+    shop.write("shop/models.py", new_model)
     if labels:
         shop.write("config/settings.py", 'MIGRATION_RELEASE = "example.com/shop:2.0"')
     succeed(shop, "makemigrations --noinput")
     return shop
 
 
-def deploy(folder: Path, processes: ForkServer, platform: str, *, labels: bool) -> Shop:
+def deploy_release_replacing_phone_with_email(
+    folder: Path, processes: ForkServer, platform: str, *, labels: bool
+) -> Shop:
     """Save the live release's name, deploy a new release, and return its checkout."""
-    shop = build_releases(folder, processes, labels=labels)
-    assert run_script(shop, f"save-{platform}.sh") == 0
+    shop = prepare_release_replacing_phone_with_email(folder, processes, labels=labels)
+    assert run_documented_script(shop, f"save-{platform}.sh") == 0
     succeed(shop, "migrate --pre-deploy")
     (folder / "live").write_text("new")
     succeed(shop, "migrate")
-    assert get_columns(folder) == {"id", "name", "email"}
+    assert get_customer_columns(folder) == {"id", "name", "email"}
     return shop
 
 
-def get_columns(folder: Path) -> set[str]:
+def get_customer_columns(folder: Path) -> set[str]:
     with closing(sqlite3.connect(folder / "db.sqlite3")) as database:
         return {row[1] for row in database.execute("PRAGMA table_info(shop_customer)")}
 
@@ -95,29 +103,42 @@ def get_columns(folder: Path) -> set[str]:
 def test_script_rolls_back_to_the_saved_release(
     tmp_path: Path, processes: ForkServer, platform: str, labels: bool
 ) -> None:
-    shop = deploy(tmp_path, processes, platform, labels=labels)
-    assert run_script(shop, f"roll-back-{platform}.sh") == 0
+    """The platform is simulated, and the file "live" names the release it's running."""
+    shop = deploy_release_replacing_phone_with_email(
+        tmp_path, processes, platform, labels=labels
+    )
+
+    assert run_documented_script(shop, f"roll-back-{platform}.sh") == 0
+
     assert (tmp_path / "live").read_text() == "old"
-    assert get_columns(tmp_path) == {"id", "name", "phone"}
+    assert get_customer_columns(tmp_path) == {"id", "name", "phone"}
 
 
 def test_heroku_script_drops_nothing_while_the_new_release_is_live(
     tmp_path: Path, processes: ForkServer
 ) -> None:
-    shop = deploy(tmp_path, processes, "heroku", labels=True)
-    assert run_script(shop, "roll-back-heroku.sh", RELEASE_PHASE_FAILS="1") == 1
-    assert get_columns(tmp_path) == {"id", "name", "phone", "email"}
+    """Heroku fails to switch back to the old release, so the script has to stop."""
+    shop = deploy_release_replacing_phone_with_email(
+        tmp_path, processes, "heroku", labels=True
+    )
+
+    assert (
+        run_documented_script(shop, "roll-back-heroku.sh", RELEASE_PHASE_FAILS="1") == 1
+    )
+
+    assert get_customer_columns(tmp_path) == {"id", "name", "phone", "email"}
 
 
 def test_compose_script_deploys_the_new_release(
     tmp_path: Path, processes: ForkServer
 ) -> None:
-    shop = build_releases(tmp_path, processes, labels=False)
+    """Docker is simulated, and the file "live" names the release it's running."""
+    shop = prepare_release_replacing_phone_with_email(tmp_path, processes, labels=False)
 
-    assert run_script(shop, "deploy-compose.sh") == 0
+    assert run_documented_script(shop, "deploy-compose.sh") == 0
 
     assert (tmp_path / "live").read_text() == "new"
-    assert get_columns(tmp_path) == {"id", "name", "email"}
+    assert get_customer_columns(tmp_path) == {"id", "name", "email"}
 
 
 @pytest.mark.parametrize(
@@ -127,18 +148,19 @@ def test_compose_script_deploys_the_new_release(
 def test_compose_script_stops_when_docker_fails(
     tmp_path: Path, processes: ForkServer, step: str, columns: set[str]
 ) -> None:
-    shop = build_releases(tmp_path, processes, labels=False)
+    """The script runs ``pull`` before the pre-deploy stage, and ``up`` after it."""
+    shop = prepare_release_replacing_phone_with_email(tmp_path, processes, labels=False)
 
-    assert run_script(shop, "deploy-compose.sh", FAILING=step) == 1
+    assert run_documented_script(shop, "deploy-compose.sh", FAILING=step) == 1
 
     assert (tmp_path / "live").read_text() == "old"
-    assert get_columns(tmp_path) == columns
+    assert get_customer_columns(tmp_path) == columns
 
 
 def test_compose_script_stops_when_the_pre_deploy_stage_fails(
     tmp_path: Path, processes: ForkServer, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    shop = build_releases(tmp_path, processes, labels=False)
+    shop = prepare_release_replacing_phone_with_email(tmp_path, processes, labels=False)
     shop.write(
         "shop/migrations/0004_unsafe_rename.py",
         "from django.db import migrations\n"
@@ -147,8 +169,8 @@ def test_compose_script_stops_when_the_pre_deploy_stage_fails(
         "    operations = [migrations.RenameField('Product', 'name', 'title')]\n",
     )
 
-    assert run_script(shop, "deploy-compose.sh") == 1
+    assert run_documented_script(shop, "deploy-compose.sh") == 1
 
     assert "error[rename-field]" in capfd.readouterr().err
     assert (tmp_path / "live").read_text() == "old"
-    assert get_columns(tmp_path) == {"id", "name", "phone"}
+    assert get_customer_columns(tmp_path) == {"id", "name", "phone"}

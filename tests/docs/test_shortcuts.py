@@ -11,37 +11,20 @@ from tests.support.commands import migrate, read_status, run
 from tests.support.diagnostics import refused_with
 from tests.support.sql import applied, column, execute
 
-OLD_RELEASES_INSERT = "INSERT INTO shop_book (title, pages) VALUES ('Old', 7)"
-NEW_RELEASES_INSERT = "INSERT INTO shop_book (title, blurb) VALUES ('New', 'Good')"
 
-
-@pytest.fixture
-def old_release(books: Books) -> str:
-    """The live release's name. The new release adds "blurb" and removes "pages"."""
-    books.deploy(pages=models.IntegerField(default=0, db_index=True))
-    books.insert(title="Emma", pages=474)
-    name = read_status()["release"]["fingerprint"]
+def add_blurb_and_remove_pages(books: Books) -> str:
+    """Write the new release's migrations and return the old release's fingerprint."""
+    fingerprint = read_status()["release"]["fingerprint"]
     blurb = models.CharField(max_length=20, default="")
     books.add(migrations.AddField("Book", "blurb", blurb), name="blurb")
     books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
-    return str(name)
+    return str(fingerprint)
 
 
-@pytest.fixture
-def never_finished(books: Books) -> Books:
-    """Three releases have gone out with only ``migrate --pre-deploy``."""
-    books.deploy(
-        pages=models.IntegerField(default=0), total=models.IntegerField(null=True)
-    )
-    books.insert(title="Emma", pages=474)
-    books.add(migrations.RemoveField("Book", "pages"))
+def pre_deploy_only(books: Books, operation: Any, **attributes: Any) -> None:
+    """Ship a release with one migration, but never run the second command."""
+    books.add(operation, **attributes)
     migrate("--pre-deploy")
-    unique_title = models.UniqueConstraint(fields=["title"], name="unique_title")
-    books.add(migrations.AddConstraint("Book", unique_title))
-    migrate("--pre-deploy")
-    books.add(Backfill("Book", "total", models.Value(1)), name="fill", atomic=False)
-    migrate("--pre-deploy")
-    return books
 
 
 def read_totals(apps: Any, schema_editor: Any) -> None:
@@ -51,82 +34,104 @@ def read_totals(apps: Any, schema_editor: Any) -> None:
 # A plain "migrate" in the entry point.
 
 
-@pytest.mark.usefixtures("old_release")
 def test_plain_migrate_only_suits_the_new_release(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0, db_index=True))
+    books.insert(title="Emma", pages=474)
+    add_blurb_and_remove_pages(books)
+
     migrate()
 
     books.assert_same_as_django()
-    execute(NEW_RELEASES_INSERT)
+    execute("INSERT INTO shop_book (title, blurb) VALUES ('New', 'Good')")
     with pytest.raises(DatabaseError, match="pages"):
-        execute(OLD_RELEASES_INSERT)
+        execute("INSERT INTO shop_book (title, pages) VALUES ('Old', 7)")
 
 
-@pytest.mark.usefixtures("old_release")
 def test_old_image_starts_without_a_rollback_but_its_queries_fail(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0, db_index=True))
+    books.insert(title="Emma", pages=474)
+    add_blurb_and_remove_pages(books)
     migrate()
     books.delete("0002_blurb", "0003_remove_pages")
 
     migrate()
 
     with pytest.raises(DatabaseError, match="pages"):
-        execute(OLD_RELEASES_INSERT)
+        execute("INSERT INTO shop_book (title, pages) VALUES ('Old', 7)")
 
 
 def test_one_rollback_command_is_enough_while_both_releases_are_stopped(
-    books: Books, old_release: str
+    books: Books,
 ) -> None:
+    books.deploy(pages=models.IntegerField(default=0, db_index=True))
+    books.insert(title="Emma", pages=474)
+    old_release = add_blurb_and_remove_pages(books)
     migrate()
 
     migrate("--rollback-to", old_release)
     books.delete("0002_blurb", "0003_remove_pages")
     migrate()
-    execute(OLD_RELEASES_INSERT)
+    execute("INSERT INTO shop_book (title, pages) VALUES ('Old', 7)")
 
-    assert column("pages") == [0, 7]
+    assert column("pages") == [0, 7]  # The dropped column came back with its default.
 
 
 # "migrate --pre-deploy" in the entry point.
 
 
-@pytest.mark.usefixtures("old_release")
-def test_both_releases_work_while_new_containers_start() -> None:
+def test_both_releases_work_while_new_containers_start(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0, db_index=True))
+    books.insert(title="Emma", pages=474)
+    add_blurb_and_remove_pages(books)
+
     for _ in range(2):
         migrate("--pre-deploy")
-        execute(OLD_RELEASES_INSERT)
-        execute(NEW_RELEASES_INSERT)
+        execute("INSERT INTO shop_book (title, pages) VALUES ('Old', 7)")
+        execute("INSERT INTO shop_book (title, blurb) VALUES ('New', 'Good')")
 
     assert column("title") == ["Emma", "Old", "New", "Old", "New"]
 
 
-@pytest.mark.usefixtures("old_release")
 def test_second_command_can_wait_until_the_next_deployment(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0, db_index=True))
+    books.insert(title="Emma", pages=474)
+    add_blurb_and_remove_pages(books)
+
     migrate("--pre-deploy")
-    execute(NEW_RELEASES_INSERT)
+    execute("INSERT INTO shop_book (title, blurb) VALUES ('New', 'Good')")
 
     migrate()
     books.add(migrations.AddField("Book", "year", models.IntegerField(default=1815)))
     output = migrate("--pre-deploy")
-    execute(NEW_RELEASES_INSERT)
+    execute("INSERT INTO shop_book (title, blurb) VALUES ('New', 'Good')")
 
     assert "earlier deployment" not in output
     assert books.column_names() == {"id", "title", "blurb", "year"}
     assert column("title") == ["Emma", "New", "New"]
 
 
-@pytest.mark.usefixtures("old_release")
-def test_timer_breaks_an_old_release_that_is_still_live() -> None:
+def test_timer_breaks_an_old_release_that_is_still_live(books: Books) -> None:
+    """A timer runs the second command without checking that the rollout is over."""
+    books.deploy(pages=models.IntegerField(default=0, db_index=True))
+    books.insert(title="Emma", pages=474)
+    add_blurb_and_remove_pages(books)
+
     migrate("--pre-deploy")
-    execute(OLD_RELEASES_INSERT)
+    execute("INSERT INTO shop_book (title, pages) VALUES ('Old', 7)")
 
     migrate()
 
     with pytest.raises(DatabaseError, match="pages"):
-        execute(OLD_RELEASES_INSERT)
+        execute("INSERT INTO shop_book (title, pages) VALUES ('Old', 7)")
 
 
 def test_entry_point_cancels_the_rollback_before_its_second_command(
-    old_release: str,
+    books: Books,
 ) -> None:
+    """A container of the new release restarts and runs ``migrate --pre-deploy``."""
+    books.deploy(pages=models.IntegerField(default=0, db_index=True))
+    books.insert(title="Emma", pages=474)
+    old_release = add_blurb_and_remove_pages(books)
     migrate()
     migrate("--pre-deploy", "--rollback-to", old_release)
 
@@ -138,8 +143,18 @@ def test_entry_point_cancels_the_rollback_before_its_second_command(
 # No second command.
 
 
-@pytest.mark.usefixtures("never_finished")
-def test_post_deploy_work_piles_up() -> None:
+def test_post_deploy_work_piles_up(books: Books) -> None:
+    books.deploy(
+        pages=models.IntegerField(default=0), total=models.IntegerField(null=True)
+    )
+    books.insert(title="Emma", pages=474)
+    unique_title = models.UniqueConstraint(fields=["title"], name="unique_title")
+    pre_deploy_only(books, migrations.RemoveField("Book", "pages"))
+    pre_deploy_only(books, migrations.AddConstraint("Book", unique_title))
+    pre_deploy_only(
+        books, Backfill("Book", "total", models.Value(1)), name="fill", atomic=False
+    )
+
     execute("INSERT INTO shop_book (title) VALUES ('Emma')")
 
     assert column("title") == ["Emma", "Emma"]
@@ -161,30 +176,50 @@ def test_post_deploy_work_piles_up() -> None:
     ids=["required stop", "RunPython", "reused name"],
 )
 def test_later_release_is_refused_until_the_live_one_catches_up(
-    never_finished: Books, operation: Any, code: str
+    books: Books, operation: Any, code: str
 ) -> None:
-    never_finished.add(operation, name="later")
+    books.deploy(
+        pages=models.IntegerField(default=0), total=models.IntegerField(null=True)
+    )
+    books.insert(title="Emma", pages=474)
+    unique_title = models.UniqueConstraint(fields=["title"], name="unique_title")
+    pre_deploy_only(books, migrations.RemoveField("Book", "pages"))
+    pre_deploy_only(books, migrations.AddConstraint("Book", unique_title))
+    pre_deploy_only(
+        books, Backfill("Book", "total", models.Value(1)), name="fill", atomic=False
+    )
+
+    books.add(operation, name="later")
     with refused_with(code):
         migrate("--pre-deploy")
 
-    never_finished.delete("0005_later")
+    books.delete("0005_later")
     migrate()
-    never_finished.add(operation, name="later")
+    books.add(operation, name="later")
     migrate("--pre-deploy")
 
     assert applied() == ["0001", "0002", "0003", "0004", "0005"]
 
 
-def test_one_migrate_catches_up_once_the_duplicate_is_gone(
-    never_finished: Books,
-) -> None:
+def test_one_migrate_catches_up_once_the_duplicate_is_gone(books: Books) -> None:
+    books.deploy(
+        pages=models.IntegerField(default=0), total=models.IntegerField(null=True)
+    )
+    books.insert(title="Emma", pages=474)
+    unique_title = models.UniqueConstraint(fields=["title"], name="unique_title")
+    pre_deploy_only(books, migrations.RemoveField("Book", "pages"))
+    pre_deploy_only(books, migrations.AddConstraint("Book", unique_title))
+    pre_deploy_only(
+        books, Backfill("Book", "total", models.Value(1)), name="fill", atomic=False
+    )
+
     execute("INSERT INTO shop_book (title, total) VALUES ('Emma', 2)")
     run("migrate", status=1)
 
     execute("DELETE FROM shop_book WHERE total = 2")
     migrate()
 
-    never_finished.assert_same_as_django()
+    books.assert_same_as_django()
     assert column("total") == [1]
     run("migrate", "--check")
     with pytest.raises(IntegrityError):

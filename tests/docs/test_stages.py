@@ -26,9 +26,9 @@ from django.db.models import (
 from docutils import nodes
 
 from syzygy.stages.rules import judge
-from tests.docs.test_links import render
 from tests.support import ROOT
 from tests.support.fields import char
+from tests.support.pages import render
 
 UNIQUE = UniqueConstraint(fields=["name", "brand"], name="one")
 REWORDED = UniqueConstraint(
@@ -142,7 +142,7 @@ def make_state() -> ProjectState:
     return state
 
 
-def read_rows() -> list[list[str]]:
+def read_table_rows() -> list[list[str]]:
     """Return the text of the cells in the page's first table, without its header."""
     body = next(render(ROOT / "docs" / "stages.rst").findall(nodes.tbody))
     return [[" ".join(cell.astext().split()) for cell in row] for row in body]
@@ -160,15 +160,21 @@ def describe_stage(operation: Operation) -> str:
     return f"Either ({verdict.stage} by default)"
 
 
-def test_rows_and_examples_match() -> None:
-    assert sorted(operations for operations, _ in read_rows()) == sorted(EXAMPLES)
+def test_each_row_of_the_table_has_examples() -> None:
+    """``EXAMPLES`` maps the first cell of each row to the operations it describes."""
+    assert sorted(operations for operations, _ in read_table_rows()) == sorted(EXAMPLES)
 
 
-@pytest.mark.parametrize(("operations", "stage"), read_rows())
-def test_row_gives_the_stage_that_the_rules_do(operations: str, stage: str) -> None:
+@pytest.mark.parametrize(("operations", "stage"), read_table_rows())
+def test_table_gives_the_same_stage_as_the_rules(operations: str, stage: str) -> None:
+    """The rules agree with a row such as "DeleteModel, RemoveField | Post-deploy".
+
+    ``EXAMPLES`` has real operations for each row, covering every class that it names.
+    """
     examples = EXAMPLES.get(operations)
     assert examples, "Add examples for this row to EXAMPLES."
     class_names = set(re.findall(r"\b(?:[A-Z][a-z]+)+[A-Z]\w+", operations))
     assert {type(example).__name__ for example in examples} == class_names
+
     for example in examples:
         assert describe_stage(example) == stage, example
