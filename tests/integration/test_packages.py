@@ -1,13 +1,14 @@
-"""Real packages, in a project that is set up as the documentation says.
+"""Use Syzygy with third-party packages, set up as the documentation describes.
 
-They are those of the dependency group ``packages``. A test whose package is missing is
-skipped, but in CI it fails.
+The packages are in the ``packages`` dependency group. If one is missing, its test is
+skipped locally but fails in CI.
 """
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
+from textwrap import dedent
 
 from django.conf import settings
 
@@ -18,11 +19,11 @@ from tests.support.plugin import require_module
 from tests.support.processes import ForkServer
 from tests.support.sql import query
 
-# Most of the packages know no other database.
+# Most of the packages only support PostgreSQL.
 pytestmark = only_postgresql
 
-# Of the new release.
-CUSTOMER = """
+# The new release's version of the example shop's customer.
+CUSTOMER_WITH_EMAIL_INSTEAD_OF_PHONE = """
 class Customer(models.Model):
     name = models.CharField(max_length=100)
     email = models.CharField(max_length=100, default="")
@@ -38,9 +39,11 @@ def test_django_linear_migrations_records_the_last_of_the_split_migrations(
     shop.write("config/settings.py", apps)
     succeed(shop, "create_max_migration_files")
     assert "syzygy.W001" in succeed(shop, "check")
-    follow_page(shop, 2)
-    shop.write("shop/models.py", CUSTOMER)
+
+    follow_page(shop, 2)  # Combine the two commands, as the manual describes.
+    shop.write("shop/models.py", CUSTOMER_WITH_EMAIL_INSTEAD_OF_PHONE)
     succeed(shop, "makemigrations")
+
     succeed(shop, "check --fail-level WARNING")
     last = shop.folder / "shop/migrations/max_migration.txt"
     assert last.read_text() == "0003_remove_customer_phone\n"
@@ -49,7 +52,7 @@ def test_django_linear_migrations_records_the_last_of_the_split_migrations(
 def test_django_activity_stream_does_not_notice_the_journal(
     tmp_path: Path, processes: ForkServer, database: None
 ) -> None:
-    """It listens to the deletions of all models."""
+    """The package listens for deletions from every model, including the journal's."""
     require_module("actstream")
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
     server = settings.DATABASES["default"]
@@ -59,24 +62,13 @@ def test_django_activity_stream_does_not_notice_the_journal(
         f"DATABASES = {{'default': {server!r}}}\nINSTALLED_APPS += {apps}",
     )
     succeed(shop, "migrate")
-    shop.write("shop/models.py", CUSTOMER)
+
+    shop.write("shop/models.py", CUSTOMER_WITH_EMAIL_INSTEAD_OF_PHONE)
     succeed(shop, "makemigrations shop")
     succeed(shop, "migrate --pre-deploy")
     succeed(shop, "migrate --wait 0")
+
     assert query("SELECT 1 FROM django_content_type WHERE app_label = 'syzygy'") == []
-
-
-VIEW = """
-from django.db import models
-from django_pgviews import view
-
-class CustomerName(view.View):
-    sql = "SELECT id, name FROM shop_customer"
-    name = models.CharField(max_length=100)
-
-    class Meta:
-        managed = False
-"""
 
 
 def test_django_pgviews_redux_sees_its_views_as_applied(
@@ -90,12 +82,23 @@ def test_django_pgviews_redux_sees_its_views_as_applied(
         f"DATABASES = {{'default': {server!r}}}\n"
         "INSTALLED_APPS = ['shop', 'syzygy', 'django_pgviews']",
     )
-    follow_page(shop, 3)
+    follow_page(shop, 3)  # Combine the commands, as the manual describes.
     succeed(shop, "migrate")
     models = shop.folder / "shop" / "models.py"
     without_view = models.read_text()
 
-    models.write_text(without_view + VIEW)
+    view = dedent("""
+        from django.db import models
+        from django_pgviews import view
+
+        class CustomerName(view.View):
+            sql = "SELECT id, name FROM shop_customer"
+            name = models.CharField(max_length=100)
+
+            class Meta:
+                managed = False
+    """)
+    models.write_text(without_view + view)
     assert "Register view CustomerName" in succeed(shop, "makemigrations")
     succeed(shop, "makemigrations --check")
     succeed(shop, "check_migrations")
@@ -110,10 +113,8 @@ def test_django_pgviews_redux_sees_its_views_as_applied(
     assert query("SELECT to_regclass('shop_customername')") == [(None,)]
 
 
-# Fields, triggers and models
-
-# In the new release, they have "fresh" for "old".
-MODELS = """
+# The old release's models. The new release replaces "old" with "fresh" throughout.
+THIRD_PARTY_MODELS = """
 import pghistory
 from django.db import models
 from djmoney.models.fields import MoneyField
@@ -166,8 +167,8 @@ class Node(MPTTModel):
     parent = TreeForeignKey("self", models.CASCADE, null=True)
     old_text = models.TextField(default="old")
 """
-# What each release does.
-USE = """
+# A script that writes and checks a row of each model, with the same replacement.
+WRITE_AND_READ_EACH_MODEL = """
 from shop.models import *
 Secret.objects.create(**{"pin": 3} if "old" == "old" else {})
 assert {row.old_code for row in Secret.objects.all()} == {5}
@@ -190,7 +191,7 @@ top = Node.objects.create()
 Node.objects.create(parent=top)
 assert Node.objects.get(pk=top.pk).get_descendant_count() == 1
 """
-APPS = [
+THIRD_PARTY_APPS = [
     "djmoney",
     "model_utils",
     "mptt",
@@ -201,17 +202,22 @@ APPS = [
 ]
 
 
-def test_third_party_fields_and_triggers_survive_a_rollout_and_its_rollback(
+def test_third_party_fields_and_triggers_survive_a_deployment_and_its_rollback(
     tmp_path: Path, processes: ForkServer, database: None
 ) -> None:
-    for app in APPS:
+    """The new release replaces each field named "old_..." with a "fresh_..." one.
+
+    The models use packages such as django-money and django-pghistory. After each
+    command, every release that could be running writes and reads all of them.
+    """
+    for app in THIRD_PARTY_APPS:
         require_module(app)
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
     apps = [
         "syzygy",
         "django.contrib.contenttypes",
         "django.contrib.auth",
-        *APPS,
+        *THIRD_PARTY_APPS,
         "shop",
     ]
     server = settings.DATABASES["default"]
@@ -220,27 +226,31 @@ def test_third_party_fields_and_triggers_survive_a_rollout_and_its_rollback(
         f"DATABASES = {{'default': {server!r}}}\nINSTALLED_APPS = {apps}",
     )
 
-    def use(*releases: str) -> None:
+    def assert_releases_work(*releases: str) -> None:
         for release in releases:
-            shop.write("shop/models.py", MODELS.replace("old", release))
-            (shop.folder / "use.py").write_text(USE.replace("old", release))
+            shop.write("shop/models.py", THIRD_PARTY_MODELS.replace("old", release))
+            (shop.folder / "use.py").write_text(
+                WRITE_AND_READ_EACH_MODEL.replace("old", release)
+            )
             succeed(shop, "shell -c 'import use'")
 
     def develop(release: str) -> None:
-        shop.write("shop/models.py", MODELS.replace("old", release))
+        shop.write("shop/models.py", THIRD_PARTY_MODELS.replace("old", release))
         succeed(shop, "makemigrations shop --noinput")
 
     develop("old")
     succeed(shop, "migrate")
-    use("old")
+    assert_releases_work("old")
     old = json.loads(succeed(shop, "migrate --status --format json"))["release"]["name"]
+
     develop("fresh")
     succeed(shop, "rehearse")
     succeed(shop, "migrate --pre-deploy")
-    use("old", "fresh")
+    assert_releases_work("old", "fresh")
     succeed(shop, "migrate")
-    use("fresh")
+    assert_releases_work("fresh")
+
     succeed(shop, f"migrate --pre-deploy --rollback-to {old}")
-    use("fresh", "old")
+    assert_releases_work("fresh", "old")
     succeed(shop, f"migrate --rollback-to {old}")
-    use("old")
+    assert_releases_work("old")

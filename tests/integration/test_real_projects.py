@@ -1,8 +1,8 @@
-"""Real projects get the same database with and without Syzygy.
+"""Check that real projects end up with the same database with and without Syzygy.
 
 These tests need PostgreSQL. The projects require different versions of Django, so each
-has an environment of tox, such as ``real-project-wagtail``, and the tests of a project
-apply only where it is installed.
+has its own tox environment, such as ``real-project-wagtail``. A project's tests only
+run where it's installed.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ RANDOM_UUID = re.compile(
 RANDOM_SECRET = re.compile(r'(?:(?<=password": ")|(?<=_token": "))[^"]+')
 SALTED_HASH = re.compile(r'pbkdf2_sha256\$[^"]+')
 CURRENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.+]+")
-# The IDs in these tables depend on when "migrate" has sent its signal.
+# The IDs in these tables depend on when "migrate" sends post_migrate.
 FILLED_BY_SIGNAL = {"auth_permission", "django_content_type"}
 
 
@@ -101,7 +101,7 @@ class Installation:
         self.run("django", "migrate", *options)
 
     def measure_migrate(self) -> float:
-        """Run ``migrate``, and return its seconds of CPU."""
+        """Run ``migrate`` and return the CPU time that it took, in seconds."""
         before = os.times()
         self.migrate()
         after = os.times()
@@ -152,7 +152,7 @@ def mask(row: str, old_values: str) -> str:
 def mask_key_names(schema: list[str]) -> list[str]:
     """Remove the suffix that Django omits when it alters the target of a foreign key.
 
-    The operation that runs last names the constraint, and overtaking changes the order.
+    The last operation names the constraint, and Syzygy may apply them out of order.
     """
     return sorted(
         re.sub(r"_fk\w* FOREIGN KEY", " FOREIGN KEY", line) for line in schema
@@ -202,7 +202,12 @@ each_project = pytest.mark.parametrize(
 def test_each_advised_split_passes_the_checks(
     module: str, settings_source: str, tmp_path: Path
 ) -> None:
+    """Split each of a real project's mixed migrations as the error message suggests.
+
+    The script in ``tests/support/splits.py`` fails if a resulting file is rejected.
+    """
     _, with_syzygy = install_twice(tmp_path, settings_source)
+
     # "pytest -s" shows the figures.
     with_syzygy.run("tests.support.splits", module)
 
@@ -215,7 +220,7 @@ def test_whole_history_gives_the_same_database_as_plain_django(
 
     own_seconds = with_syzygy.measure_migrate()
     plain_seconds = plain.measure_migrate()
-    # "pytest -s" shows this. It is no assertion, because the machine may be busy.
+    # "pytest -s" shows this. It isn't asserted, since the machine may be busy.
     sys.stdout.write(f"{module}: {own_seconds:.1f} s / {plain_seconds:.1f} s of CPU\n")
 
     assert with_syzygy.schema() == plain.schema()
@@ -224,6 +229,11 @@ def test_whole_history_gives_the_same_database_as_plain_django(
 
 @only_with("wagtail")
 def test_wagtail_6_0_keeps_serving_during_its_upgrade(tmp_path: Path) -> None:
+    """Wagtail 6.0 is upgraded to the installed version, with and without Syzygy.
+
+    "install" applies the migrations up to 6.0, and "serve" uses that version's models
+    to read and write rows.
+    """
     plain, with_syzygy = install_twice(tmp_path, WAGTAIL_SETTINGS)
     plain.run("tests.support.old_release", "install", *WAGTAIL_6_0)
     plain.run("tests.support.old_release", "serve", *WAGTAIL_6_0)
@@ -268,6 +278,7 @@ def upgrade_with_django(module: str, plain: Installation, copy: Installation) ->
     "module", [pytest.param(name, marks=only_with(name)) for name in RELEASED_APPS]
 )
 def test_released_app_is_upgraded_in_both_stages(module: str, tmp_path: Path) -> None:
+    """Upgrade a package from an early release, with rows, and compare with Django."""
     ignored = {name: ["copy-then-drop"] for name in ACCEPTED_COPIES.get(module, [])}
     settings = f"{RELEASED_APPS[module]}MIGRATION_IGNORED_CHECKS = {ignored!r}\n"
     plain, with_syzygy = install_twice(tmp_path, settings)
