@@ -27,5 +27,6 @@ These modules play a case:
 
 ``results`` has the findings, ``summary`` groups them, and ``cli`` is the command line.
 ``test_enumeration`` plays a fixed sample in CI, and the cases of ``regressions.txt``.
-``test_alphabet`` checks that the alphabet keeps up with Django.
+``test_alphabet`` checks that the alphabet keeps up with Django. ``examples`` has the
+named cases that both use.
 """

@@ -1,4 +1,4 @@
-"""The alphabet has all that Django has, and the manual has all that is expected."""
+"""Check that the alphabet keeps up with Django, and the manual with ``expected.py``."""
 
 import inspect
 import re
@@ -12,9 +12,9 @@ from django.db.migrations import operations
 from tests.enumeration import excluded
 from tests.enumeration.cases import Family, get_cases
 from tests.enumeration.design import render
+from tests.enumeration.examples import EXAMPLES_OF_OPERATIONS, read_regressions
 from tests.enumeration.expected import EXPECTED, INDEX_NAMED_AFTER_KEY, KNOWN_FAULTS
 from tests.enumeration.results import Kind
-from tests.enumeration.test_enumeration import EXAMPLES_OF_OPERATIONS, read_regressions
 from tests.support import ROOT
 
 FIELD_CLASSES = [
@@ -25,19 +25,19 @@ FIELD_CLASSES = [
 
 
 @pytest.fixture(scope="module")
-def names() -> list[str]:
+def case_names() -> list[str]:
     return [case.name for case in get_cases()]
 
 
 @pytest.fixture(scope="module")
-def source() -> str:
-    """All that stands in the models of any case."""
+def models_source() -> str:
+    """The source code of every field and option that some case's models have."""
     designs = [design for case in get_cases() for design in case.designs]
     parts = {part for design in designs for part in design.values()}
     return "\n".join(render({"any": part}) for part in parts)
 
 
-def assert_divided(
+def assert_each_is_tried_or_excluded(
     names: Iterable[str], included: Iterable[str], reasons: dict[str, str]
 ) -> None:
     """Assert that each name is either in the alphabet or excluded for a reason."""
@@ -46,47 +46,65 @@ def assert_divided(
 
 
 def test_each_operation_is_tried_or_excluded() -> None:
-    assert_divided(operations.__all__, EXAMPLES_OF_OPERATIONS, excluded.OPERATIONS)
+    """Each of Django's operations has a case, or ``excluded.py`` says why not."""
+    assert_each_is_tried_or_excluded(
+        operations.__all__, EXAMPLES_OF_OPERATIONS, excluded.OPERATIONS
+    )
 
 
-def test_each_field_class_is_tried_or_excluded(source: str) -> None:
+def test_each_field_class_is_tried_or_excluded(models_source: str) -> None:
+    """Each of Django's fields is in a case, or ``excluded.py`` says why it isn't."""
     classes = [each.__name__ for each in FIELD_CLASSES]
-    assert_divided(classes, re.findall(r" = (\w+)\(", source), excluded.FIELD_CLASSES)
+    assert_each_is_tried_or_excluded(
+        classes, re.findall(r" = (\w+)\(", models_source), excluded.FIELD_CLASSES
+    )
 
 
-def test_each_field_option_is_tried_or_excluded(source: str) -> None:
+def test_each_field_option_is_tried_or_excluded(models_source: str) -> None:
+    """Each argument of a field is in a case, or ``excluded.py`` says why it isn't."""
     options = [
         parameter.name
         for each in FIELD_CLASSES
         for parameter in inspect.signature(each).parameters.values()
         if parameter.kind not in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}
     ]
-    fields = "\n".join(re.findall(r"\w+ = \w+\(.*", source))
-    assert_divided(options, re.findall(r"(\w+)=", fields), excluded.FIELD_OPTIONS)
+    fields = "\n".join(re.findall(r"\w+ = \w+\(.*", models_source))
+    assert_each_is_tried_or_excluded(
+        options, re.findall(r"(\w+)=", fields), excluded.FIELD_OPTIONS
+    )
 
 
-def test_each_case_has_a_name_of_its_own(names: list[str]) -> None:
-    assert len(set(names)) == len(names)
-    assert all(re.fullmatch(name, name) for name in names[:100])
+def test_each_case_has_its_own_name(case_names: list[str]) -> None:
+    """Names are unique, and can be passed to ``--only`` as regular expressions."""
+    assert len(set(case_names)) == len(case_names)
+    assert all(re.fullmatch(name, name) for name in case_names[:100])
 
 
-def test_first_cases_are_a_fair_sample(names: list[str]) -> None:
-    everywhere = Counter(name.partition("/")[0] for name in names)
-    at_first = Counter(name.partition("/")[0] for name in names[: len(names) // 10])
+def test_first_cases_are_a_fair_sample(case_names: list[str]) -> None:
+    """The first tenth of the cases includes about a tenth of each family."""
+    everywhere = Counter(name.partition("/")[0] for name in case_names)
+    at_first = Counter(
+        name.partition("/")[0] for name in case_names[: len(case_names) // 10]
+    )
     for family in Family:
         assert at_first[family] == pytest.approx(everywhere[family] / 10, rel=0.3)
 
 
-def test_regressions_are_cases(names: list[str]) -> None:
+def test_each_name_in_the_regressions_file_is_a_case(case_names: list[str]) -> None:
     regressions = {name for name, _ in read_regressions()}
     # Only Django 6.1 and later have DB_CASCADE.
     if not hasattr(models, "DB_CASCADE"):
         regressions = {name for name in regressions if "db_cascade" not in name}
-    assert regressions <= set(names)
+    assert regressions <= set(case_names)
 
 
 @pytest.mark.parametrize("reason", dict.fromkeys(each.reason for each in EXPECTED))
 def test_expected_difference_is_in_the_manual(reason: str) -> None:
+    """Each allowed difference from Django quotes a sentence that's in the manual.
+
+    One without a sentence has to be a known fault that only makes a command fail or
+    affects an index's name.
+    """
     expected = next(each for each in EXPECTED if each.reason == reason)
     if not expected.sentence:
         assert expected in KNOWN_FAULTS
@@ -103,6 +121,7 @@ def test_expected_difference_is_in_the_manual(reason: str) -> None:
 
 
 def test_no_lost_value_is_expected() -> None:
+    """None of the allowed differences from Django involves losing data."""
     losses = {
         Kind.ROWS,
         Kind.CHANGES_VALUES,

@@ -1,4 +1,4 @@
-"""A fixed sample of the histories, and those that have ever had a fault.
+"""Play a fixed sample of the histories, and every one that once found a fault.
 
 README.rst explains how to read a failure.
 """
@@ -14,8 +14,9 @@ from tests.support.sampling import Examples
 
 pytestmark = pytest.mark.slow
 
-# Each of these has had a fault, or covers one of the rules for rollbacks.
-HISTORIES = [
+# Each of these once found a fault or covers one of the rules for rollbacks. A history
+# lists its deployments as CHANGE:FATE, using the names in alphabet.py.
+REGRESSIONS = [
     "add:back add:rolled_back",
     "add:back add:advised",
     "add:back add:aborted",
@@ -47,12 +48,15 @@ HISTORIES = [
     "app:aborted mixed:rolled_back",
     "hotfix:rolled_back_by_label",
 ]
-# A sample is one of so many shards, and takes about ten seconds.
+# How many shards to divide the histories into, so that one takes about ten seconds.
 SHARDS = {"sqlite": 100, "postgresql": 500, "mysql": 1000}
 
 
-def play(*arguments: str) -> list[str]:
-    """Play histories, which set up Django in their own way. Return the output."""
+def play_histories(*arguments: str) -> list[str]:
+    """Play histories, assert that none has a fault, and return the lines of output.
+
+    They run in a new process because they configure Django themselves.
+    """
     command = [sys.executable, "-m", "tests.histories", *arguments]
     process = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, check=False
@@ -62,12 +66,16 @@ def play(*arguments: str) -> list[str]:
 
 
 def test_fixed_faults_stay_fixed(examples: Examples) -> None:
-    histories = examples.choose(HISTORIES, 4)
-    *lines, _ = play(*histories)
+    """Each history is a series of deployments, such as "add:back add:rolled_back"."""
+    histories = examples.choose(REGRESSIONS, 4)
+
+    *lines, _ = play_histories(*histories)
+
     assert lines == [f"{history}: right." for history in histories]
 
 
-# A test with this mark is written for the server, and so no sample thins it out.
+# Any skipif mark puts a test among each server's own, which CI samples more often.
 @pytest.mark.skipif(False, reason="It runs on each database.")
 def test_sample_has_no_fault() -> None:
-    play(f"--shard=1/{SHARDS[VENDOR]}")
+    """Play one shard of all the histories. A fault would make the command fail."""
+    play_histories(f"--shard=1/{SHARDS[VENDOR]}")

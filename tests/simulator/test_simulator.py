@@ -1,4 +1,4 @@
-"""Fixed seeds and past faults in the simulator.
+"""Run the simulator with fixed seeds, and replay the histories that once found a fault.
 
 README.rst explains how to read a failure.
 """
@@ -25,15 +25,14 @@ from tests.simulator.results import Outcome, Result
 from tests.simulator.shrink import Shrinker
 from tests.support import ROOT
 
-REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
-# Together these have every type of change.
-# The first seed of each batch is a quick one, and the last one changes keys that other
-# tables depend on.
-SEEDS = ["1,18,84,255,1252", "94,39,61,305,2", "6,28,91,43,3877", "68,16,70,989"]
+REGRESSIONS = Path(__file__).with_name("regressions.jsonl")
+# Between them, these seeds generate every type of change. In each batch, the first seed
+# is quick, and the last one changes keys that other tables depend on.
+SEED_BATCHES = ["1,18,84,255,1252", "94,39,61,305,2", "6,28,91,43,3877", "68,16,70,989"]
 
 
-def simulate(*arguments: str, max_impossible: int = 2) -> None:
-    """Run the simulator, which sets up Django in its own way, and expect no fault."""
+def assert_simulator_finds_no_fault(*arguments: str, max_impossible: int = 2) -> None:
+    """Run the simulator in a new process, since it configures Django itself."""
     command = [sys.executable, "-m", "tests.simulator", *arguments]
     process = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, check=False
@@ -45,8 +44,8 @@ def simulate(*arguments: str, max_impossible: int = 2) -> None:
     )
 
 
-def get_entries(history: History) -> list[Change]:
-    """Return the changes of all rollouts."""
+def get_changes(history: History) -> list[Change]:
+    """Return the changes in all of a history's deployments."""
     return [
         change
         for rollout in history.rollouts
@@ -57,19 +56,22 @@ def get_entries(history: History) -> list[Change]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "seeds", SEEDS, ids=["batch_1", "batch_2", "batch_3", "batch_4"]
+    "seeds", SEED_BATCHES, ids=["batch_1", "batch_2", "batch_3", "batch_4"]
 )
 def test_fixed_seeds_have_no_fault(seeds: str, pytestconfig: pytest.Config) -> None:
+    """Each seed generates a series of deployments to compare with plain Django."""
     if pytestconfig.getoption("all_examples"):
-        simulate("--seeds", seeds)
+        assert_simulator_finds_no_fault("--seeds", seeds)
     else:
-        simulate("--seeds", seeds.partition(",")[0], max_impossible=0)
+        assert_simulator_finds_no_fault(
+            "--seeds", seeds.partition(",")[0], max_impossible=0
+        )
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")
 def test_fixed_seeds_have_no_fault_with_partitions() -> None:
-    simulate("--seeds", "1,3", "--partitions")
+    assert_simulator_finds_no_fault("--seeds", "1,3", "--partitions")
 
 
 @pytest.mark.slow
@@ -84,20 +86,23 @@ def test_fixed_seeds_have_no_fault_with_partitions() -> None:
     ],
 )
 def test_fixed_faults_stay_fixed(tmp_path: Path, vendor: str) -> None:
-    """Each history is played on the type of database on which its fault was found."""
+    """Replay each history that once found a fault, on the database where it did."""
     lines = REGRESSIONS.read_text().splitlines()
     own_lines = [line for line in lines if json.loads(line)["database"] == vendor]
     histories = tmp_path / "histories.jsonl"
     histories.write_text("\n".join(own_lines))
-    simulate("--replay", str(histories))
+
+    assert_simulator_finds_no_fault("--replay", str(histories))
 
 
 def test_fixed_seeds_have_every_type_of_change() -> None:
     histories = [
-        generate_history(seed, list(Pipeline)) for seed in parse_seeds(",".join(SEEDS))
+        generate_history(seed, list(Pipeline))
+        for seed in parse_seeds(",".join(SEED_BATCHES))
     ]
+
     generated = {
-        type(change) for history in histories for change in get_entries(history)
+        type(change) for history in histories for change in get_changes(history)
     }
     assert generated == set(CHANGE_CLASSES)
 
@@ -122,14 +127,19 @@ def test_history_survives_json() -> None:
         (ProgrammingError(), Status.STATEMENT_REJECTED),
     ],
 )
-def test_wrapped_error_is_no_refusal(cause: Exception | None, status: Status) -> None:
+def test_command_error_is_classified_by_its_cause(
+    cause: Exception | None, status: Status
+) -> None:
     error = CommandError("Nothing was applied.")
     error.__cause__ = cause
+
     assert classify(error) is status
 
 
 @pytest.mark.slow
 def test_shrinking_leaves_only_what_the_fault_needs() -> None:
+    """With a fake fault in every column rename, a history shrinks to one rename."""
+
     def play(history: History) -> Result:
         for number, rollout in enumerate(history.rollouts, start=1):
             for pull_request in rollout.pull_requests:
@@ -141,10 +151,12 @@ def test_shrinking_leaves_only_what_the_fault_needs() -> None:
 
     histories = (generate_history(seed, list(Pipeline)) for seed in range(100))
     history = next(history for history in histories if play(history).outcome.is_fault)
+
     shrinker = Shrinker(history, play(history), play)
     shrinker.shrink()
+
     assert [type(change) for change in shrinker.history.first_release] == [CreateModel]
-    assert [type(change) for change in get_entries(shrinker.history)] == [RenameColumn]
+    assert [type(change) for change in get_changes(shrinker.history)] == [RenameColumn]
     assert [rollout.pipeline for rollout in shrinker.history.rollouts] == [
         Pipeline.NORMAL
     ]
