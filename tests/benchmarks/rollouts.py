@@ -24,8 +24,8 @@ from django.core.management.base import BaseCommand
 from django.core.management.commands import migrate as django_migrate
 from django.db import connection
 
-from tests.replay.history import find_rollouts, hiding
-from tests.replay.project import set_up_project
+from tests.external.replay.history import find_rollouts, hiding
+from tests.external.replay.project import set_up_project
 from tests.settings import DATABASES, VENDOR
 from tests.support.postgresql import temporary_database
 from tests.support.servers import database_server

@@ -48,7 +48,7 @@ from django.db.models import (  # noqa: E402
     UniqueConstraint,
 )
 
-from tests.simulator.partitions import get_partition_sql  # noqa: E402
+from tests.generative.simulator.partitions import get_partition_sql  # noqa: E402
 from tests.support.databases import create_database, drop_database  # noqa: E402
 from tests.support.processes import fork_server  # noqa: E402
 from tests.support.project import Project  # noqa: E402

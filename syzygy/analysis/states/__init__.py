@@ -12,8 +12,8 @@ operations is given a *reduced state* instead, which contains:
 - The models that refer to the operation's model, if it's renamed or a key is changed.
 
 Django's operations and schema editors don't read anything else, as
-``tests/django_suite/`` confirms. Reduced states are purely an optimization: all other
-code gets the full state, and so does any operation that might need more.
+``tests/external/django_suite/`` confirms. Reduced states are purely an optimization:
+all other code gets the full state, and so does any operation that might need more.
 
 Start with ``binding.py``, which attaches states to each operation in a migration.
 

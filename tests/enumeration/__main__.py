@@ -1,5 +1,0 @@
-import sys
-
-from tests.enumeration.cli import main
-
-sys.exit(main())

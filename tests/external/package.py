@@ -1,0 +1,40 @@
+"""Build the package, and try it as a stranger would.
+
+The first deployment of the documentation runs in a new environment, which has only the
+wheel and what it requires. The test comes from the source distribution, so that has to
+be complete.
+"""
+
+import os
+import subprocess
+import sys
+import tarfile
+import venv
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+ROOT = Path(__file__).parents[2]
+
+
+def main() -> None:
+    with TemporaryDirectory() as name:
+        folder = Path(name)
+        run_module("build", "--installer", "uv", "--outdir", folder, ROOT)
+        [wheel], [source] = folder.glob("*.whl"), folder.glob("*.tar.gz")
+        run_module("twine", "check", "--strict", wheel, source)
+        venv.create(folder / "venv")
+        python = folder / "venv" / "bin" / "python"
+        run_module("uv", "pip", "install", "--quiet", "--python", python, wheel)
+        with tarfile.open(source) as archive:
+            archive.extractall(folder, filter="data")
+        os.chdir(folder / source.name.removesuffix(".tar.gz"))
+        os.environ["SYZYGY_TEST_PYTHON"] = str(python)
+        run_module("pytest", "-k", "first-deployment")
+
+
+def run_module(*command: str | Path) -> None:
+    subprocess.run([sys.executable, "-m", *command], check=True)
+
+
+if __name__ == "__main__":
+    main()

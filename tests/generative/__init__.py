@@ -1,0 +1,1 @@
+"""Suites that generate their own deployments. Each has a README.rst."""

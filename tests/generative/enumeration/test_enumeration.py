@@ -1,0 +1,182 @@
+"""Run a fixed sample of the enumeration, and every case that once found a fault.
+
+README.rst explains the cases' names and how to read a failure.
+"""
+
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+from tests.generative.enumeration.examples import (
+    EXAMPLES_OF_OPERATIONS,
+    read_regressions,
+)
+from tests.generative.enumeration.results import Finding, Kind, Result
+from tests.settings import VENDOR
+from tests.support import ROOT
+
+pytestmark = pytest.mark.slow
+
+# How many shards to divide the cases into, so that one takes about twenty seconds.
+SHARDS = {"sqlite": 500, "postgresql": 1500, "mysql": 4000}
+# Roughly how many cases a test runs without --all-examples.
+QUICK_CASE_COUNT = 3
+
+
+only_on_sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="It needs no server.")
+# Any skipif mark puts a test among each server's own, which CI samples more often.
+on_each_database = pytest.mark.skipif(False, reason="It runs on each database.")
+
+
+def run_enumeration(*arguments: str, status: int = 0) -> str:
+    """Run the enumeration, assert its exit status, and return its output.
+
+    The status is 1 if a case has a fault. It runs in a new process because it
+    configures Django itself.
+    """
+    command = [sys.executable, "-m", "tests.generative.enumeration", *arguments]
+    process = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert process.returncode == status, process.stdout + process.stderr
+    return process.stdout
+
+
+def select_cases(names: Iterable[str]) -> str:
+    return f"--only={'|'.join(names)}"
+
+
+@pytest.fixture
+def all_examples(pytestconfig: pytest.Config) -> bool:
+    return bool(pytestconfig.getoption("all_examples"))
+
+
+@on_each_database
+@pytest.mark.parametrize(
+    "tables", ["small"] if VENDOR == "sqlite" else ["large", "small"]
+)
+def test_fixed_faults_stay_fixed(tables: str, all_examples: bool) -> None:
+    """Rerun the cases in ``regressions.txt``. A fault would make the command fail."""
+    names = [
+        name for name, vendors in read_regressions() if not vendors or VENDOR in vendors
+    ]
+
+    run_enumeration(
+        select_cases(names if all_examples else names[:QUICK_CASE_COUNT]),
+        f"--tables={tables}",
+    )
+
+
+@on_each_database
+@pytest.mark.parametrize("shard", [1, 2])
+def test_sample_has_no_fault(shard: int, all_examples: bool) -> None:
+    """Deploy one shard of all the cases. A fault would make the command fail."""
+    count = SHARDS[VENDOR] if all_examples else 20_000 // QUICK_CASE_COUNT
+    run_enumeration(f"--shard={shard}/{count}")
+
+
+@on_each_database
+def test_handwritten_examples_have_no_fault(all_examples: bool) -> None:
+    """Deploy three cases with handwritten migrations, comparing with plain Django."""
+    examples = [
+        "handwritten/django/int>forget_later_drop>alone",
+        "handwritten/django/review>move>add_in_next",
+        "renamed/django/int_null>rename_model>int_default",
+    ]
+    names = examples if all_examples else examples[:1]
+
+    output = run_enumeration(select_cases(names))
+
+    assert f"0 of {len(names)} cases have a fault" in output
+    assert "Django can't apply" not in output
+
+
+@on_each_database
+def test_replaced_field_keeps_its_constraint_if_the_advice_is_followed() -> None:
+    """A new field takes over the name of one that has a unique constraint.
+
+    The summary counts the cases with each outcome, so "In 2" means both.
+    """
+    names = [
+        "replaced/django/convert>unique>as_advised",
+        "replaced/django/regenerate>pair_unique>as_advised",
+    ]
+
+    output = run_enumeration(select_cases(names))
+
+    assert "In 2: --pre-deploy accepts." in output
+
+
+@on_each_database
+def test_replacement_that_would_lose_a_constraint_is_refused() -> None:
+    """A new field takes over the name of one that has a constraint or an index.
+
+    The summary counts the cases with each outcome, so "In 3" means three of the four.
+    """
+    names = [
+        "replaced/django/convert>pair_unique>keep",
+        "replaced/django/convert>unique>remove_midway",
+        "replaced/django/regenerate>index>keep",
+        "replaced/django/convert>together>keep",
+    ]
+
+    output = run_enumeration(select_cases(names))
+
+    assert "In 3: --pre-deploy refuses." in output
+    assert "In 1: check_migrations reports a missing migration." in output
+
+
+@only_on_sqlite
+def test_refusal_is_listed_if_both_releases_work_with_django() -> None:
+    """Syzygy refuses both cases, but ``--refusals`` only lists the needless refusal."""
+    safe = "handwritten/django/int_null>forget_later_drop>add_before"
+    unsafe = "handwritten/django/int_null>drop_with_state>add_before"
+
+    output = run_enumeration(
+        select_cases([safe, unsafe]), "--refusals", "--no-rollbacks"
+    )
+
+    assert "In 2: --pre-deploy refuses." in output
+    assert safe in output
+    assert unsafe not in output
+
+
+@only_on_sqlite
+def test_examples_have_their_operations(all_examples: bool) -> None:
+    """Each case listed as an example of an operation has it in its migration files."""
+    examples = list(EXAMPLES_OF_OPERATIONS.items())
+    chosen = dict(examples if all_examples else examples[:1])
+
+    output = run_enumeration(
+        select_cases(chosen.values()), "--verbose", "--no-rollbacks"
+    )
+
+    for operation in chosen:
+        assert f"migrations.{operation}(" in output
+
+
+@only_on_sqlite
+def test_run_resumes_from_saved_results_and_can_retry_their_faults(
+    tmp_path: Path,
+) -> None:
+    """The results file starts with a made-up fault for the first of two cases.
+
+    A run resumes with the second case, and ``--failed`` then retries the first.
+    """
+    names = ["pair/django/int>int_comment", "pair/django/int_comment>int"]
+    fault = Finding("plain", Kind.ROWS, ["shop_book.f of row 105 is NULL, not 5"])
+    saved = Result(names[0], "SQLite, small tables", findings=[fault])
+    file = tmp_path / "results.jsonl"
+    file.write_text(f"{saved.dump()}\n")
+
+    output = run_enumeration(select_cases(names), f"--save={file}", status=1)
+    assert "1 of 2 cases have a fault" in output
+
+    output = run_enumeration(select_cases(names), f"--save={file}", "--failed")
+    assert "0 of 2 cases have a fault" in output
+
+    results = map(Result.load, file.read_text().splitlines())
+    assert [result.name for result in results] == [*names, names[0]]

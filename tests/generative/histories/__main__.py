@@ -1,0 +1,5 @@
+import sys
+
+from tests.generative.histories.cli import main
+
+sys.exit(main())

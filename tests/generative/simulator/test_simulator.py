@@ -1,0 +1,172 @@
+"""Run the simulator with fixed seeds, and replay the histories that once found a fault.
+
+README.rst explains how to read a failure.
+"""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from django.core.exceptions import FieldDoesNotExist
+from django.core.management import CommandError
+from django.db import IntegrityError, ProgrammingError
+from django.db.migrations import Migration
+
+from syzygy.exceptions import AmbiguousPlan
+from tests.generative.simulator.changes import (
+    CHANGE_CLASSES,
+    Change,
+    CreateModel,
+    RenameColumn,
+)
+from tests.generative.simulator.cli import parse_seeds
+from tests.generative.simulator.commands import Status, classify
+from tests.generative.simulator.generate import generate_history
+from tests.generative.simulator.history import (
+    History,
+    Pipeline,
+    dump_history,
+    load_history,
+)
+from tests.generative.simulator.results import Outcome, Result
+from tests.generative.simulator.shrink import Shrinker
+from tests.settings import VENDOR
+from tests.support import ROOT
+
+REGRESSIONS = Path(__file__).with_name("regressions.jsonl")
+# Between them, these seeds generate every type of change. In each batch, the first seed
+# is quick, and the last one changes keys that other tables depend on.
+SEED_BATCHES = ["1,18,84,255,1252", "94,39,61,305,2", "6,28,91,43,3877", "68,16,70,989"]
+
+
+def assert_simulator_finds_no_fault(*arguments: str, max_impossible: int = 2) -> None:
+    """Run the simulator in a new process, since it configures Django itself."""
+    command = [sys.executable, "-m", "tests.generative.simulator", *arguments]
+    process = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert process.returncode == 0, process.stdout + process.stderr
+    # A history that plain Django can't play proves little.
+    assert process.stdout.count(Outcome.IMPOSSIBLE.name) <= max_impossible, (
+        process.stdout
+    )
+
+
+def get_changes(history: History) -> list[Change]:
+    """Return the changes in all of a history's deployments."""
+    return [
+        change
+        for rollout in history.rollouts
+        for pull_request in rollout.pull_requests
+        for change in pull_request
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seeds", SEED_BATCHES, ids=["batch_1", "batch_2", "batch_3", "batch_4"]
+)
+def test_fixed_seeds_have_no_fault(seeds: str, pytestconfig: pytest.Config) -> None:
+    """Each seed generates a series of deployments to compare with plain Django."""
+    if pytestconfig.getoption("all_examples"):
+        assert_simulator_finds_no_fault("--seeds", seeds)
+    else:
+        assert_simulator_finds_no_fault(
+            "--seeds", seeds.partition(",")[0], max_impossible=0
+        )
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")
+def test_fixed_seeds_have_no_fault_with_partitions() -> None:
+    assert_simulator_finds_no_fault("--seeds", "1,3", "--partitions")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "vendor",
+    [
+        pytest.param(
+            vendor,
+            marks=pytest.mark.skipif(vendor != VENDOR, reason="Another database."),
+        )
+        for vendor in ("sqlite", "postgresql", "mysql")
+    ],
+)
+def test_fixed_faults_stay_fixed(tmp_path: Path, vendor: str) -> None:
+    """Replay each history that once found a fault, on the database where it did."""
+    lines = REGRESSIONS.read_text().splitlines()
+    own_lines = [line for line in lines if json.loads(line)["database"] == vendor]
+    histories = tmp_path / "histories.jsonl"
+    histories.write_text("\n".join(own_lines))
+
+    assert_simulator_finds_no_fault("--replay", str(histories))
+
+
+def test_fixed_seeds_have_every_type_of_change() -> None:
+    histories = [
+        generate_history(seed, list(Pipeline))
+        for seed in parse_seeds(",".join(SEED_BATCHES))
+    ]
+
+    generated = {
+        type(change) for history in histories for change in get_changes(history)
+    }
+    assert generated == set(CHANGE_CLASSES)
+
+
+def test_history_survives_json() -> None:
+    for seed in range(20):
+        history = generate_history(seed, list(Pipeline))
+        assert load_history(json.loads(json.dumps(dump_history(history)))) == history
+
+
+@pytest.mark.parametrize(
+    ("cause", "status"),
+    [
+        (None, Status.DECLINED),
+        (
+            AmbiguousPlan(Migration("0002_name", "shop"), "reason", "fix"),
+            Status.DECLINED,
+        ),
+        (KeyError("name"), Status.CRASHED),
+        (FieldDoesNotExist(), Status.CRASHED),
+        (IntegrityError(), Status.ROWS_REJECTED),
+        (ProgrammingError(), Status.STATEMENT_REJECTED),
+    ],
+)
+def test_command_error_is_classified_by_its_cause(
+    cause: Exception | None, status: Status
+) -> None:
+    error = CommandError("Nothing was applied.")
+    error.__cause__ = cause
+
+    assert classify(error) is status
+
+
+@pytest.mark.slow
+def test_shrinking_leaves_only_what_the_fault_needs() -> None:
+    """With a fake fault in every column rename, a history shrinks to one rename."""
+
+    def play(history: History) -> Result:
+        for number, rollout in enumerate(history.rollouts, start=1):
+            for pull_request in rollout.pull_requests:
+                if isinstance(pull_request[0], RenameColumn):
+                    return Result(
+                        Outcome.DATA, "a value is lost", rollouts=number, refusals=0
+                    )
+        return Result(Outcome.OK, "", rollouts=len(history.rollouts), refusals=0)
+
+    histories = (generate_history(seed, list(Pipeline)) for seed in range(100))
+    history = next(history for history in histories if play(history).outcome.is_fault)
+
+    shrinker = Shrinker(history, play(history), play)
+    shrinker.shrink()
+
+    assert [type(change) for change in shrinker.history.first_release] == [CreateModel]
+    assert [type(change) for change in get_changes(shrinker.history)] == [RenameColumn]
+    assert [rollout.pipeline for rollout in shrinker.history.rollouts] == [
+        Pipeline.NORMAL
+    ]

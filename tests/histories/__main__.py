@@ -1,5 +1,0 @@
-import sys
-
-from tests.histories.cli import main
-
-sys.exit(main())

@@ -1,5 +1,0 @@
-import sys
-
-from tests.load.cli import main
-
-sys.exit(main())

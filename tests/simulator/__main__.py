@@ -1,5 +1,0 @@
-import sys
-
-from tests.simulator.cli import main
-
-sys.exit(main())
