@@ -1,1 +1,1 @@
-"""Measurements that are run by hand. The docstring of each module says how."""
+"""Benchmarks to run by hand. Each module's docstring explains how."""

@@ -1,10 +1,10 @@
-"""How much faster a ``Backfill`` is than a loop with ``save()``.
+"""Measure how much faster a ``Backfill`` is than a loop that calls ``save()``.
 
     tox run -e benchmark-backfill
 
-The loop has one transaction, as in a ``RunPython``. The two take turns, so that other
-load on the machine slows down both. It fails if their values differ, or if a function
-without queries isn't twice as fast.
+The loop runs in one transaction, as it would in a ``RunPython``. The two take turns so
+that any other load on the machine affects both. The benchmark fails if they write
+different values, or if backfilling with a query-free function isn't twice as fast.
 """
 
 import os

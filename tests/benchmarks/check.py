@@ -1,11 +1,11 @@
-"""How much Syzygy adds to ``manage.py check``, which runs before most other commands.
+"""Measure what Syzygy adds to ``manage.py check``, which runs before most commands.
 
     tox run -e benchmark-check
 
-The project is a copy of pretalx that has adopted Syzygy: it has a baseline, and the
-data migrations after it declare their stages. The figures are seconds of CPU time for
-the whole process. The exit status is 1 if their ratio, or the number of Syzygy's
-modules that the command imports, is over the limit.
+The project is a copy of pretalx that has adopted Syzygy, so it has a baseline and its
+later data migrations declare their stages. The figures are CPU seconds for the whole
+process. The exit status is 1 if their ratio is over the limit, or if the command
+imports too many of Syzygy's modules.
 """
 
 import os

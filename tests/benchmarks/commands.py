@@ -1,9 +1,9 @@
-"""How long the commands take with Syzygy, beside plain Django.
+"""Compare how long the commands take with Syzygy and with plain Django.
 
-python -m tests.benchmarks.commands
+    python -m tests.benchmarks.commands
 
-The project has 2,000 migrations, and nothing is left to apply. CPU time is measured, so
-a busy machine does little harm.
+The project has 2,000 migrations, all of them applied. This measures CPU time, so a busy
+machine has little effect.
 """
 
 import os

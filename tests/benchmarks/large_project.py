@@ -1,18 +1,18 @@
-"""How long a project with many related models takes, beside plain Django.
+"""Compare Syzygy's speed with plain Django's on a project with many related models.
 
     tox run -e benchmark-large-project
 
-As in a real application, the models form one connected graph. The figures are seconds
-of CPU, except for the time that a reader of the first altered table has to wait. The
-exit code is 1 if a figure exceeds its limit.
+As in a real application, the models form one connected graph. The figures are CPU
+seconds, except for how long a client waits to read the first altered table. The exit
+status is 1 if a figure exceeds its limit.
 
-Two limits allow for figures that vary from run to run: a new database took 0.24 to 0.27
-times Django's time, and nothing to do 1.04 to 1.28 times, or 1.13 times its
-instructions. Most of the latter's extra time is the import of Syzygy's modules.
+Two of the limits allow for variation between runs. Migrating a new database took 0.24
+to 0.27 times as long as with Django. With nothing to apply, it took 1.04 to 1.28 times
+as long (1.13 times as many instructions), mostly because of importing Syzygy's modules.
 
-A quarter of the deployment's time is the previews that find long locks before the first
-step. They plan each step once more. To reuse their result would be to run SQL that was
-written for an earlier state of the database.
+A quarter of the deployment's time goes to the previews that look for long locks before
+the first step, since they plan every step an extra time. Their results can't be reused,
+as that would run SQL that was written for an earlier state of the database.
 """
 
 import argparse

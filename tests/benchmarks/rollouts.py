@@ -1,11 +1,10 @@
-"""How long the weekly rollouts of pretalx take, beside plain Django.
+"""Compare how long pretalx's weekly deployments take with Syzygy and with plain Django.
 
     tox run -e benchmark-rollouts
 
-Syzygy's two commands are compared with one plain ``migrate``, on copies of one
-database. All tables count as large. The figures are seconds of CPU, without the start
-of the project and its system checks. The exit code is 1 if their ratio exceeds the
-limit.
+Syzygy's two commands are compared with one plain ``migrate``, on copies of the same
+database. All tables are treated as large. The figures are CPU seconds, excluding
+startup and system checks. The exit status is 1 if their ratio exceeds the limit.
 """
 
 import os

@@ -1,11 +1,11 @@
-"""Whether work in batches is as fast on 3 million rows as on 300,000.
+"""Check that batched work is as fast per row on 3 million rows as on 300,000.
 
     tox run -e benchmark-scale [-- --rows 30000 --only bigint]
 
-Each kind of work is deployed with both commands, on a table that autovacuum hasn't
-reached. The figures are rows for each CPU second of the commands and their server
-process, so the server has to run on this machine. Work by an expression is also
-compared with a bare loop that makes the same update. It takes about half an hour.
+Each kind of work is deployed with both commands, on a table that hasn't been
+autovacuumed. The figures are rows per CPU second, counting both the commands and their
+server process, so the server must run on this machine. Work that uses an expression is
+also compared with a bare loop making the same update. This takes about half an hour.
 """
 
 import argparse

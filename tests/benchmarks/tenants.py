@@ -1,17 +1,17 @@
-"""How long a deployment to many tenants takes, beside django-tenants alone.
+"""Compare how long it takes to deploy to many tenants with and without Syzygy.
 
     tox run -e benchmark-tenants -- --tenants 100 --more-tenants 500
 
-Syzygy's two commands are compared with one plain ``migrate_schemas``, on copies of one
-database. The exit code is 1 if a deployment exceeds its limit. Elapsed time includes
-the server's work. CPU time doesn't, but a busy machine has less effect on it.
+Syzygy's two commands are compared with one plain ``migrate_schemas``, on copies of the
+same database. The exit status is 1 if a deployment exceeds its limit. Elapsed time
+includes the server's work. CPU time doesn't, but it's less affected by a busy machine.
 
-The deployment with a change takes longer than django-tenants alone. Two plain commands
-already take almost twice as long as one, and each tenant gets a journal and a lock.
-The limit is a third above the ratio that was measured, which is about 2.5.
+Deploying a change takes longer than with django-tenants alone. Two plain commands
+already take almost twice as long as one, and each tenant also gets a journal and a
+lock. The measured ratio is about 2.5, and the limit is a third higher.
 
-Then Syzygy alone deploys to more tenants. The time for each tenant must not grow, as it
-would if a query read the catalog of all tenants.
+Syzygy then deploys to more tenants on its own. The time per tenant mustn't grow, as it
+would if a query read every tenant's catalog.
 """
 
 import argparse

@@ -1,8 +1,8 @@
-"""How long writers of a busy table wait while a release goes through its migrations.
+"""Measure how long writes to a busy table wait while a release's migrations run.
 
-It takes about ten minutes, in which the machine should have nothing else to do.
-Arguments choose a part of it: "syzygy" or "plain", and "idle" or "long", with a long
-transaction. With "partitioned", the large table has ten partitions, on PostgreSQL.
+This takes about ten minutes, and the machine should otherwise be idle. To run only part
+of it, pass "syzygy" or "plain", and "idle" or "long" (which adds a long transaction).
+On PostgreSQL, pass "partitioned" to give the large table ten partitions.
 """
 
 from __future__ import annotations

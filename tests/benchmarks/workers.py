@@ -1,8 +1,10 @@
-"""How much faster four workers are than one process: python -m tests.benchmarks.workers
+"""Measure how much faster a backfill is with four workers than with one process.
 
-The function of the ``Backfill`` waits for I/O. SYZYGY_TEST_DB has to be the URL of a
-running server of PostgreSQL, MySQL or MariaDB. As in production, the workers are
-running already. Both times include starting the ``backfill`` command.
+    python -m tests.benchmarks.workers
+
+The backfill's function waits for I/O. Set SYZYGY_TEST_DB to the URL of a running
+PostgreSQL, MySQL or MariaDB server. As in production, the workers are already running.
+Both times include starting the ``backfill`` command.
 """
 
 import os

@@ -1,8 +1,8 @@
-"""Build the package, and try it as a stranger would.
+"""Build the package and try it out as a new user would.
 
-The first deployment of the documentation runs in a new environment, which has only the
-wheel and what it requires. The test comes from the source distribution, so that has to
-be complete.
+This runs the documentation's first deployment in a new environment that only has the
+wheel and its dependencies. The test itself comes from the source distribution, which
+checks that it's complete too.
 """
 
 import os

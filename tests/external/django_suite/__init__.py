@@ -1,9 +1,9 @@
-"""Runs Django's own tests of migrations with Syzygy.
+"""Run Django's own migration tests with Syzygy.
 
 ``tox run -e django-suite,django-suite-postgresql``
 
-The tests of operations run with the states of ``syzygy.analysis.states``. The tests of
-the commands run with Syzygy's, and ``differences.toml`` lists those that fail.
+The operation tests use the states from ``syzygy.analysis.states``. The command tests
+use Syzygy's commands, and ``differences.toml`` lists the ones that fail.
 
-The tests come from the source distribution of the installed version of Django.
+The tests come from the source distribution for the installed version of Django.
 """

@@ -1,6 +1,6 @@
 """Download Django's tests and run them.
 
-With labels as arguments, only those tests are run, and only with the reduced states.
+If you pass test labels, only those tests are run, and only with the reduced states.
 """
 
 import os

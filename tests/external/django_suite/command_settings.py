@@ -1,7 +1,7 @@
-"""Settings for Django's test runner, with which Syzygy's commands replace Django's.
+"""Settings that make Django's tests use Syzygy's commands instead of Django's.
 
-Django's runner and many of its tests replace ``INSTALLED_APPS``, so the registry of
-apps is patched to add Syzygy each time.
+Django's runner and many of its tests replace ``INSTALLED_APPS``, so the app registry is
+patched to add Syzygy each time.
 """
 
 from collections.abc import Iterable

@@ -1,7 +1,7 @@
-"""Settings for Django's test runner, with which all operations get Syzygy's states.
+"""Settings that make Django's tests pass Syzygy's states to every operation.
 
-Django's tests run an operation either in a migration, or by calling its methods. Both
-ways are patched. The states are reduced, unless ``SYZYGY_TEST_WHOLE_STATES`` is set.
+Django's tests either run an operation in a migration or call its methods directly, so
+both are patched. The states are reduced unless ``SYZYGY_TEST_WHOLE_STATES`` is set.
 """
 
 import os

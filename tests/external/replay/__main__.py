@@ -1,4 +1,4 @@
-"""Set up a real project with an empty database, and replay its migrations."""
+"""Set up a real project with an empty database and replay its migrations."""
 
 import sys
 from argparse import ArgumentParser

@@ -1,4 +1,4 @@
-"""Divide the migrations of a project into the weeks in which they were written."""
+"""Group a project's migrations by the week in which they were written."""
 
 import inspect
 import re

@@ -1,4 +1,4 @@
-"""Set up Django with the settings of a real project, and with Syzygy."""
+"""Set up Django with a real project's settings, plus Syzygy."""
 
 import os
 import sys

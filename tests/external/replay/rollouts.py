@@ -1,4 +1,4 @@
-"""Run the rollouts, and check that the tables serve both releases during each."""
+"""Run each deployment and check that both releases can use the tables meanwhile."""
 
 import json
 from collections import Counter

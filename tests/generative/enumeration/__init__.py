@@ -1,32 +1,31 @@
-"""Try every small change of a field or a model, with Syzygy and with plain Django.
+"""Try every small change to a field or model, with Syzygy and with plain Django.
 
-README.rst explains how to run the enumeration. These modules say what is tried:
+README.rst explains how to run the enumeration. These modules define the cases:
 
-- ``alphabet``: the definitions of a field, what can refer to a field, and the changes
-  of a model. Begin here.
-- ``cases``: the families, which combine them in every way.
-- ``design``: the models of one release, and their source.
-- ``habits``, ``renames`` and ``replacements``: the families whose files are written by
-  hand. ``scripts`` has the source of such files, and ``statements`` their SQL.
-- ``excluded``: what Django has, and the alphabet lacks on purpose.
+- ``alphabet``: the field definitions, the things that can refer to a field, and the
+  changes to a model. Start here.
+- ``cases``: the families of cases, which combine these in every possible way.
+- ``design``: one release's models and their source code.
+- ``habits``, ``renames`` and ``replacements``: the families with handwritten files.
+  ``scripts`` has the source code for those files, and ``statements`` has their SQL.
+- ``excluded``: the parts of Django that the alphabet deliberately leaves out.
 
 These modules play a case:
 
-- ``pipelines``: the orders in which the commands run. Read this next.
-- ``oracles``: what has to hold after them, with the help of ``comparisons``.
-- ``coexistence``: what has to hold between the commands, for the releases' ``actions``.
-- ``twins``: the pipelines and the oracle for harmless renames.
-- ``declarations``: the pipelines and the oracles for replaced fields.
+- ``pipelines``: the sequences of commands. Read this next.
+- ``oracles``: what must be true after the commands, checked using ``comparisons``.
+- ``coexistence``: what must be true between them, as the releases try ``actions``.
+- ``twins``: the pipelines and oracle for harmless renames.
+- ``declarations``: the pipelines and oracles for replaced fields.
 - ``expected``: the differences from Django that the manual allows.
 - ``reference``: what plain Django does with the same files.
-- ``writers``: the migration files, from Django's ``makemigrations`` or from Syzygy's.
-- ``deployment``: the steps of a pipeline. ``rows`` has what the releases insert.
-- ``project``: the files, and management commands, which are the only way in which
-  Syzygy is used.
-- ``databases``: the schema and the rows of the database.
+- ``writers``: writes migration files with Django's or Syzygy's ``makemigrations``.
+- ``deployment``: the steps in a pipeline. ``rows`` has what the releases insert.
+- ``project``: the files and management commands, which are the only way Syzygy is used.
+- ``databases``: reads the database's schema and rows.
 
 ``results`` has the findings, ``summary`` groups them, and ``cli`` is the command line.
-``test_enumeration`` plays a fixed sample in CI, and the cases of ``regressions.txt``.
-``test_alphabet`` checks that the alphabet keeps up with Django. ``examples`` has the
-named cases that both use.
+``test_enumeration`` plays a fixed sample and the cases in ``regressions.txt`` in CI,
+and ``test_alphabet`` checks that the alphabet keeps up with Django. ``examples`` has
+the named cases that both use.
 """

@@ -1,4 +1,4 @@
-"""All that the cases are made of. The names in this module make up their names."""
+"""The building blocks of the cases. Each case is named after the ones it uses."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""The families of cases. No case is chosen by hand or by chance."""
+"""Build the families of cases exhaustively, rather than by hand or at random."""
 
 import hashlib
 import itertools

@@ -1,6 +1,6 @@
-"""Try every small change of a field or a model, with Syzygy and with plain Django.
+"""Try every small change to a field or model, with Syzygy and with plain Django.
 
-SYZYGY_TEST_DB names the server. The exit code is 1 if a case has a fault.
+Set SYZYGY_TEST_DB to choose the server. The exit status is 1 if a case has a fault.
 """
 
 import argparse

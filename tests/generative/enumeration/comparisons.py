@@ -1,4 +1,4 @@
-"""How rows and schemas are compared. Each function returns a line for a difference."""
+"""Compare rows and schemas. Each function describes a difference in one line."""
 
 import re
 from collections import defaultdict

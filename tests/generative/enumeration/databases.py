@@ -1,4 +1,4 @@
-"""The schema and the rows of the database, as text."""
+"""Read the database's schema and rows as text."""
 
 import re
 from collections import Counter

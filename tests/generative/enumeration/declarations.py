@@ -1,8 +1,8 @@
-"""Oracles 10 and 11: the database has the indexes and constraints of the models.
+"""Oracles 10 and 11: the database has the indexes and constraints the models declare.
 
-Django's ``migrate`` can lose them too, so it's no reference here. Instead, the schema
-is compared with that of new tables, created straight from a release's models. Those
-have whatever the database supports, on the right columns.
+Django's ``migrate`` can lose them too, so it can't serve as the reference here.
+Instead, the schema is compared with new tables created straight from a release's
+models, which have everything that the database supports, on the right columns.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""One rollout and the database, with the steps that pipelines are made of."""
+"""One deployment and its database, with the steps that make up a pipeline."""
 
 import json
 import logging

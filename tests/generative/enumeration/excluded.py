@@ -1,7 +1,7 @@
-"""What Django has, and the alphabet lacks on purpose.
+"""The parts of Django that the alphabet deliberately leaves out.
 
-Each further definition of a field adds a thousand cases. ``test_alphabet`` fails if
-Django gains something that is neither in the alphabet nor here.
+Each extra field definition adds a thousand cases. ``test_alphabet`` fails if Django
+gains something that isn't listed in the alphabet or here.
 """
 
 # Each reason has the names that it applies to, separated by spaces.

@@ -1,4 +1,4 @@
-"""The intended differences from Django, and the known faults. None loses a value."""
+"""The known faults and intended differences from Django. None of them lose data."""
 
 import re
 from dataclasses import dataclass

@@ -1,8 +1,8 @@
-"""The family ``handwritten``: how teams deploy without downtime by hand.
+"""The ``handwritten`` family: techniques that teams use to avoid downtime by hand.
 
 To *forget* something is to remove it from the state only, and to *recall* it is to add
-it to the state only. In the name of a habit, ``then`` begins another file, and
-``later`` another release.
+it to the state only. In a habit's name, ``then`` starts another file and ``later``
+starts another release.
 """
 
 from collections.abc import Iterator

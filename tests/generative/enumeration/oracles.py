@@ -1,4 +1,4 @@
-"""What has to hold after each command. README.rst lists the oracles."""
+"""Check what must be true after each command. README.rst lists the oracles."""
 
 from collections import Counter
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""The pipelines that each case takes. README.rst lists them."""
+"""The pipelines that each case goes through. README.rst lists them."""
 
 import logging
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,7 @@
-"""The family ``renamed``: a harmless rename among one or two changes of a field.
+"""The ``renamed`` family: a harmless rename combined with one or two field changes.
 
-The table and the column have their names from ``db_table`` and ``db_column``, so a
-rename changes nothing in the database.
+The table and column are named by ``db_table`` and ``db_column``, so the rename doesn't
+change anything in the database.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""The family ``replaced``: a new field takes over the name of an indexed field.
+"""The ``replaced`` family: a new field takes over the name of an indexed field.
 
 Indexes and constraints name their fields, but the database attaches them to columns.
 If the field ``f`` gets another column, the models can go on declaring an index that

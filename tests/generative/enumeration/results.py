@@ -1,4 +1,4 @@
-"""What a case has shown."""
+"""The result of a case, including any faults that it found."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Migration files that are written by hand, and the source of their operations."""
+"""Source code for handwritten migration files and their operations."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,7 @@
 """The SQL that a team would write for the database under test.
 
-A database rejects some of it, as SQLite does ``DROP CONSTRAINT``. Such a case is left
-out, because Django can't apply its files.
+Not every database accepts all of it. For example, SQLite rejects ``DROP CONSTRAINT``.
+Those cases are skipped, since Django can't apply their files.
 """
 
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""The end of the output of a run."""
+"""Summarize the results at the end of a run."""
 
 import re
 from collections import Counter, defaultdict

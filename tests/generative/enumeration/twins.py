@@ -1,4 +1,4 @@
-"""Oracle 9: a case with a harmless rename ends like its twin, which has no rename."""
+"""Oracle 9: a case with a harmless rename ends up the same as its twin without one."""
 
 import re
 from collections.abc import Iterable, Iterator

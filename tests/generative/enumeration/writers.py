@@ -1,4 +1,4 @@
-"""The migration files of a case, from Django's ``makemigrations`` or from Syzygy's."""
+"""Write a case's migration files with Django's or Syzygy's ``makemigrations``."""
 
 import re
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""What a release can change, and what a pipeline can do with it."""
+"""The changes that a release can make, and the ways that its deployment can go."""
 
 from collections.abc import Iterator
 from enum import StrEnum, auto

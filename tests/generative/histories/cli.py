@@ -1,6 +1,6 @@
 """Play every short history of deployments and rollbacks.
 
-SYZYGY_TEST_DB names the server. The exit code is 1 if a history has a fault.
+Set SYZYGY_TEST_DB to choose the server. The exit status is 1 if a history has a fault.
 """
 
 import argparse

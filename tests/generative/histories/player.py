@@ -1,4 +1,4 @@
-"""Plays a history. The oracle knows which release runs, and nothing of the journal."""
+"""Play a history. The oracle knows which release is live, but not the journal."""
 
 import json
 import re

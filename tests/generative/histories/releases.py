@@ -1,4 +1,4 @@
-"""The files and the columns of a release, which follow from its pull requests."""
+"""Work out a release's files and columns from its pull requests."""
 
 from dataclasses import dataclass, replace
 from typing import NamedTuple

@@ -1,6 +1,6 @@
-"""Deploy changes while clients write, and while the commands are disrupted.
+"""Deploy changes while clients are writing and the commands are being disrupted.
 
-SYZYGY_TEST_DB names the server. The exit code is 1 if a run has a fault.
+Set SYZYGY_TEST_DB to choose the server. The exit status is 1 if a run has a fault.
 """
 
 import argparse

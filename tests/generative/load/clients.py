@@ -1,4 +1,4 @@
-"""The clients: threads that use the ORM all the time, each with its own connection."""
+"""Client threads that use the ORM continuously, each with its own connection."""
 
 import logging
 import random

@@ -1,4 +1,4 @@
-"""One run: the rollouts of a scenario, while clients write."""
+"""Run a scenario's deployments while clients are writing."""
 
 from pathlib import Path
 

@@ -1,10 +1,10 @@
-"""A ``manage.py`` whose command is disrupted at one of its statements.
+"""A ``manage.py`` that disrupts its command at one of its SQL statements.
 
     python disruptions.py KIND SEED RATE LOG COMMAND...
 
-The command's own process does the harm, so that the place doesn't depend on timing.
-The seed and the text of a statement decide whether it is such a place. Each place is
-appended to the log, and is spared when the command runs again.
+The command's own process causes the disruption, so it doesn't depend on timing. Whether
+a statement is disrupted depends on its text and the seed. Each disruption is appended
+to the log, and isn't repeated when the command is rerun.
 """
 
 import os

@@ -1,7 +1,7 @@
-"""The acknowledged writes of a client, and the releases through which it makes them.
+"""Track a client's acknowledged writes, and the releases that it makes them through.
 
-Only one client writes each row, so that client knows what each read has to return.
-The ledger has one name and one unit for a field, whichever release has written it.
+Each row is only written by one client, so that client knows what every read should
+return. The ledger uses the same name and unit for a field, whichever release wrote it.
 """
 
 from collections import Counter

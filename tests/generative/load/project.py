@@ -1,4 +1,4 @@
-"""The files of the project under load, and its commands."""
+"""Write the project's files and run its commands."""
 
 import logging
 import signal

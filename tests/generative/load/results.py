@@ -1,4 +1,4 @@
-"""What a run has found and counted."""
+"""The faults and statistics from a run."""
 
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,6 +1,6 @@
-"""The models of the old release, the changes of the new release, and their selection.
+"""The old release's models, the changes a new release can make, and how they're chosen.
 
-Each change has fields of its own, so that any changes can share a rollout.
+Each change has its own fields, so any of them can be deployed together.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""The schemas of the database, and what plain Django makes of the same migrations."""
+"""Read the database's schemas, and those plain Django gets from the same migrations."""
 
 from collections import Counter
 from dataclasses import dataclass

@@ -1,9 +1,9 @@
-"""What a pull request does to the project.
+"""The changes that a pull request can make to the project.
 
-Each change is a frozen dataclass with plain values, so that it has a JSON form.
-``apply()`` alters a design, or raises ``Impossible`` and alters nothing. Shrinking
-relies on that: after it has removed the change that adds a field, the other changes of
-that field are skipped.
+Each change is a frozen dataclass of plain values, so it can be saved as JSON.
+``apply()`` either alters a design or raises ``Impossible`` and leaves it untouched.
+Shrinking relies on this: once it removes the change that adds a field, any other
+changes to that field are skipped.
 """
 
 from dataclasses import dataclass, replace

@@ -1,6 +1,6 @@
-"""Deploy random histories of a project, and compare the result with plain Django's.
+"""Deploy random histories of a project and compare the result with plain Django's.
 
-SYZYGY_TEST_DB names the server. The exit code is 1 if a history has a fault.
+Set SYZYGY_TEST_DB to choose the server. The exit status is 1 if a history has a fault.
 """
 
 import argparse

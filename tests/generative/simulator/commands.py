@@ -1,6 +1,7 @@
-"""Runs management commands, each in a forked process.
+"""Run each management command in a forked process.
 
-A fork costs a fraction of a new interpreter, as Django and Syzygy are already imported.
+Forking is much faster than starting a new interpreter, since Django and Syzygy are
+already imported.
 """
 
 import functools

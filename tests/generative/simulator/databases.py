@@ -1,4 +1,4 @@
-"""The simulator's databases, and what their catalogs say."""
+"""Manage the simulator's databases and read their catalogs."""
 
 import re
 from collections import Counter

@@ -1,7 +1,7 @@
-"""Objects on PostgreSQL's tables that Django doesn't know.
+"""Add objects that Django doesn't know about to PostgreSQL tables.
 
-Three of them silently keep an UPDATE from changing rows. They exist only while
-``migrate`` runs, so that the live releases are unaffected.
+Three of them silently keep an UPDATE from changing rows. They only exist while
+``migrate`` runs, so they don't affect the live releases.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""A random history for a seed."""
+"""Generate a random history from a seed."""
 
 from collections.abc import Collection, Mapping
 from copy import deepcopy

@@ -1,4 +1,4 @@
-"""A history of a project as plain data, and its JSON form."""
+"""A project's history as plain data, and its JSON form."""
 
 from dataclasses import asdict, dataclass, fields
 from enum import EnumType, StrEnum

@@ -1,4 +1,4 @@
-"""Turns empty tables on PostgreSQL into partitioned ones, as an administrator would."""
+"""Turn empty PostgreSQL tables into partitioned ones, as an administrator would."""
 
 from django.db.backends.utils import CursorWrapper
 

@@ -1,7 +1,7 @@
-"""What Syzygy's operations mean, written with Django alone.
+"""Syzygy's operations, reimplemented using only Django.
 
-Plain Django finds these classes under the names of Syzygy's. Otherwise a fault in one
-of Syzygy's operations would show in both databases, and the comparison would miss it.
+The plain Django run imports these classes in place of Syzygy's. Otherwise, a bug in one
+of Syzygy's operations would affect both databases and the comparison would miss it.
 """
 
 from typing import Any

@@ -1,4 +1,4 @@
-"""The files of each release, and how pull requests are merged into them."""
+"""Write each release's files and merge pull requests into them."""
 
 import logging
 import shutil

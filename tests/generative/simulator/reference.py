@@ -1,8 +1,8 @@
-"""A second database, which plain Django migrates with the same files.
+"""A second database, which plain Django migrates using the same files.
 
-Both databases get the same *resting rows* before a rollout. No release touches these
-rows again, so only migrations change them, and in the end they have to be equal in both
-databases.
+Both databases get the same *resting rows* before a deployment. The releases never touch
+these rows again, so only migrations can change them, and they must end up the same in
+both databases.
 """
 
 import logging

@@ -1,10 +1,10 @@
-"""A live release: its models, its own connection, and the queries that it runs.
+"""A live release, with its own models and connection, and the queries that it runs.
 
-All releases live in the simulator's process, each with its own app registry.
+All releases run in the simulator's process, each with its own app registry.
 
-A row is identified by a key, which is its primary key in each table, and the target of
-its relations. It is also the value of each key field. The row's other values all stand
-for one number, so that rows with different numbers satisfy all unique constraints.
+A row is identified by a key, which serves as its primary key in each table, the target
+of its relations, and the value of each key field. Its other values are all derived from
+one number, so rows with different numbers never violate a unique constraint.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""What the models of a release forbid, and the rows that two releases both forbid."""
+"""Work out what a release's models disallow and which rows two releases both reject."""
 
 import itertools
 from collections.abc import Iterator

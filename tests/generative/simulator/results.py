@@ -1,4 +1,4 @@
-"""How a history ends."""
+"""The possible outcomes of playing a history."""
 
 import re
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Reduces a history to the few changes that its fault needs."""
+"""Reduce a failing history to the few changes needed to reproduce its fault."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Plays a history: builds each release, and deploys it with its rollout's pipeline."""
+"""Play a history by building each release and deploying it with its pipeline."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""The source of the simulated project: its models, and hand-written migrations."""
+"""Generate the source for the simulated project's models and handwritten migrations."""
 
 import ast
 from collections import defaultdict

@@ -1,6 +1,6 @@
 """Play a developer's day with and without Syzygy, and compare the databases.
 
-SYZYGY_TEST_DB names the server. The exit code is 1 if a day has a fault.
+Set SYZYGY_TEST_DB to choose the server. The exit status is 1 if a day has a fault.
 """
 
 import argparse
