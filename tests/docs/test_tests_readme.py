@@ -10,7 +10,9 @@ README = (ROOT / "tests" / "README.rst").read_text()
 
 
 def test_annotated_test_passes(books: Books) -> None:
-    [source] = [code for language, _, code in find_blocks(README) if language == "python"]
+    [source] = [
+        code for language, _, code in find_blocks(README) if language == "python"
+    ]
     module: dict[str, Any] = {}
     exec(source, module)
 

@@ -19,7 +19,7 @@ from django.db.models import Model
 from syzygy.database.journal.releases import get_fingerprint
 from tests.support import ROOT
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate
+from tests.support.commands import migrate, run
 from tests.support.example_shop import find_blocks
 from tests.support.sampling import Examples
 
@@ -215,7 +215,7 @@ class RecipeDeployment:
             files = [EARLIER_REQUEST, *files, LATER_REQUEST]
         self.write_files(files)
         self.old, self.new = self.new, RecipeClient(release, self.alias)
-        report = check_migrations()
+        report = run("check_migrations")
         assert "no errors or warnings" in report, report
 
     def check_out(self, bodies: Sequence[str]) -> None:

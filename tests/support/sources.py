@@ -6,7 +6,7 @@ from tests.support.books import Books
 from tests.support.splits import read_files
 
 SOURCE = """\
-from django.db import migrations, migrations as m, models
+from django.db import migrations, models
 from syzygy import Stage
 from syzygy.operations import Backfill, ConvertFields, RequiredStop
 {head}
