@@ -153,7 +153,11 @@ def large_site(
 
 
 def test_writers_do_not_queue_behind_a_migration(large_site: BackendSite) -> None:
-    """While the migration waits for a long report, an insert still gets through."""
+    """While the migration waits for a long report, an insert still gets through.
+
+    large_site has 30,000 books, and starts migrate in a separate process. The new field
+    is one that its backend indexes, such as a PointField on PostGIS.
+    """
     large_site.add(
         f'migrations.AddField("Book", "extra", {large_site.engine.indexed_field})'
     )
@@ -175,7 +179,13 @@ def test_writers_do_not_queue_behind_a_migration(large_site: BackendSite) -> Non
 def test_large_table_changes_online_and_ends_as_with_django(
     large_site: BackendSite,
 ) -> None:
-    """Indexes are built concurrently, unless the backend uses its own SQL for one."""
+    """Indexes are built concurrently, unless the backend uses its own SQL for one.
+
+    large_site has 30,000 books, and runs commands in separate processes. Its
+    indexed_field is a PointField on PostGIS, whose index is concurrent. On
+    django-postgres-extra (has_own_sql), it's an HStoreField with a unique key, whose
+    index isn't concurrent, so the plan warns about the lock.
+    """
     large_site.add(
         'migrations.AddIndex("Book", models.Index(fields=["title"], name="by_title"))'
     )
@@ -243,6 +253,11 @@ def test_conversion_of_the_backend_is_not_replaced_by_a_cast(
 def test_point_is_renamed_by_a_conversion(
     large_site: BackendSite, options: str
 ) -> None:
+    """Field a becomes b, and tiny moves of a point are copied in both directions.
+
+    Three books start at latitude 2. After pre-deploy, the old release moves the second
+    and the new release moves the third. Both moves survive the rollout and a rollback.
+    """
     field = f"PointField(null=True, {options})"
     large_site.add(f'migrations.AddField("Book", "a", {field})')
 
@@ -275,6 +290,7 @@ def test_point_is_renamed_by_a_conversion(
 
 @pytest.mark.parametrize("large_site", ["postgis"], indirect=True)
 def test_rehearsal_has_values_for_each_geometry(large_site: BackendSite) -> None:
+    """Book gets a field of each type, and rehearse doesn't have to skip any of them."""
     kinds = ["Point", "LineString", "Polygon"]
     kinds += [f"Multi{kind}" for kind in kinds]
     kinds += ["Geometry", "GeometryCollection"]

@@ -107,6 +107,7 @@ def test_key_counts_only_while_the_plan_has_not_dropped_it(books: Books) -> None
 
 
 def test_removed_key_locks_its_target_only_before_the_rollout(books: Books) -> None:
+    """Pre-deploy drops the key, which locks shop_book. Dropping the column doesn't."""
     books.deploy()
     books.insert(title="a")
     books.add(create("Note", book=link_to("Book")))

@@ -24,6 +24,10 @@ print(*sys.modules)
 def test_deployment_only_imports_the_backend_for_its_own_database(
     database: None, project: Project, large_table_bytes: int
 ) -> None:
+    """A script runs both stages, and then prints the names in sys.modules.
+
+    With a threshold of -1 bytes, even the empty table counts as large.
+    """
     key = models.BigAutoField(primary_key=True)
     project.add("shop", "0001_initial", [migrations.CreateModel("Book", [("id", key)])])
     migrate()

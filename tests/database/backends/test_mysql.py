@@ -96,7 +96,11 @@ def read_table_id() -> int:
 
 
 def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(books: Books) -> None:
-    """Both statements take 1.5 seconds, but only the type change can block writes."""
+    """Both statements take 1.5 seconds, but only the type change can block writes.
+
+    MySQL reports that the type change may block other queries. MariaDB 11.2 and later
+    copy the table online (copies_online), so they don't.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -124,6 +128,11 @@ def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(books: Books) 
 def test_plan_knows_what_each_statement_does_after_the_earlier_ones(
     books: Books,
 ) -> None:
+    """Later steps depend on earlier ones, such as the index on the new column "code".
+
+    The type change is a long lock, except on MariaDB 11.2 and later (copies_online). No
+    step has to be guessed, and planning leaves no table behind.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -192,6 +201,10 @@ def test_probe_does_not_wait_for_clients_or_touch_other_tables(
 
 
 def test_probe_declines_statements_that_an_empty_copy_cannot_test(books: Books) -> None:
+    """A probe tries a statement on an empty copy of its table, to see what it locks.
+
+    That doesn't work for a foreign key, a MyISAM table, or a view.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -245,6 +258,7 @@ def test_cancelled_statement_is_not_tried_with_another_algorithm(
     books: Books,
     settings: Any,
 ) -> None:
+    """The instant ADD COLUMN is canceled once, so a second attempt would succeed."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -262,6 +276,7 @@ def test_cancelled_statement_is_not_tried_with_another_algorithm(
 
 
 def test_cancelled_probe_raises_the_error(books: Books) -> None:
+    """The query that reads the table's definition for the empty copy is canceled."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -299,6 +314,7 @@ def test_sql_that_may_copy_its_table_is_not_accepted_by_its_text(books: Books) -
 
 
 def test_size_of_a_table_that_has_grown_is_not_from_a_cache(books: Books) -> None:
+    """The table is measured, grows by 2 MB, and then counts as large right away."""
     books.deploy(note=TextField())
     books.insert(title="a", note="")
     backend = get_backend(connection)
@@ -312,6 +328,7 @@ def test_size_of_a_table_that_has_grown_is_not_from_a_cache(books: Books) -> Non
 
 
 def test_migration_lock_is_only_granted_to_the_first_session(database: None) -> None:
+    """Each next() makes one attempt and says whether that session got the lock."""
     with client() as other:
         backends = get_backend(other.db), get_backend(connection)
         first, second = [backend.migration_lock.attempt() for backend in backends]
@@ -408,6 +425,10 @@ def test_converted_column_keeps_its_check(books: Books, field: Field) -> None:
 def test_new_column_of_a_conversion_ends_with_its_check(
     books: Books, field: Field, first_step: list[str]
 ) -> None:
+    """Column m is renamed to n, and each of these fields implies a CHECK constraint.
+
+    The final migrate neither loses nor duplicates a check on n.
+    """
     books.deploy(m=field.clone())
     books.add(*rename_by_conversion("m", "n", field.clone()))
 
@@ -451,6 +472,10 @@ def test_relaxed_column_keeps_a_check_from_sql(
 def test_column_keeps_its_check_without_a_long_lock(
     books: Books, settings: Any
 ) -> None:
+    """Pre-deploy makes the removed column nullable, and keeps its CHECK (n >= 0).
+
+    The table is above the long-lock limit, so a blocking copy would be refused.
+    """
     books.deploy(n=PositiveIntegerField(unique=True))
     books.insert(title="a", n=1)
     checks = count_checks_on_n()
@@ -483,6 +508,7 @@ def test_read_only_user_sees_no_long_lock_for_a_removed_column_with_a_check(
 
 
 def test_nulls_of_a_column_that_is_renamed_are_replaced(books: Books) -> None:
+    """One AlterField renames n to m and disallows NULL, so the NULL becomes 7."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=None)
@@ -499,6 +525,7 @@ def test_nulls_of_a_column_that_is_renamed_are_replaced(books: Books) -> None:
 def test_nulls_are_replaced_after_the_check_that_forbids_the_default_is_dropped(
     books: Books,
 ) -> None:
+    """Replacing the NULL with 7 ahead of the migration would violate n < 7."""
     check = CheckConstraint(condition=Q(n__lt=7), name="small")
     options = {"constraints": [check]}
     books.deploy(options=options, n=IntegerField(null=True))
@@ -516,7 +543,11 @@ def test_nulls_are_replaced_after_the_check_that_forbids_the_default_is_dropped(
 
 
 def test_two_processes_plan_at_once_and_drop_a_leftover_copy(books: Books) -> None:
-    """Both use the same table for probing, which a killed process has left behind."""
+    """Both use the same table for probing, which a killed process has left behind.
+
+    Both plans warn about the type change, except on MariaDB 11.2 and later, which copy
+    the table online (copies_online).
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -624,6 +655,11 @@ def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(
     books: Books,
     settings: Any,
 ) -> None:
+    """The table exceeds the 1-byte limit, so each statement rules out a blocking copy.
+
+    migrate_as_planned() runs migrate, checks that it sent the SQL in its plan, and
+    returns the plan's steps.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -649,6 +685,7 @@ def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(
 
 
 def test_statements_below_the_limit_are_those_of_django(books: Books) -> None:
+    """Without a low MIGRATION_LONG_LOCK_LIMIT, the SQL gets no ALGORITHM clause."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -693,6 +730,7 @@ def test_server_refuses_a_copy_that_the_plan_could_not_know(
 def test_copy_that_no_server_makes_online_is_refused(
     books: Books, settings: Any
 ) -> None:
+    """Restoring AUTO_INCREMENT blocks writes, so even the safe 0002 isn't applied."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -737,7 +775,11 @@ def test_copy_of_a_table_with_a_cascading_key_is_refused(
 def test_no_write_is_lost_while_a_column_gets_another_type(
     books: Books, settings: Any
 ) -> None:
-    """A thread updates, deletes and inserts rows, and tracks them in ``expected``."""
+    """A thread updates, deletes and inserts rows, and tracks them in ``expected``.
+
+    MariaDB 11.2 and later (copies_online) copy the table with LOCK=NONE. Other servers
+    block the writer, so the migration has to allow long locks.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -789,7 +831,11 @@ def test_no_write_is_lost_while_a_column_gets_another_type(
 def test_fulltext_index_makes_a_column_need_a_copy(
     books: Books, settings: Any, operation: Any
 ) -> None:
-    """The copy is refused unless it's online or the migration allows long locks."""
+    """The copy is refused unless it's online or the migration allows long locks.
+
+    So the first plan has a refused step, except on MariaDB 11.2 and later
+    (copies_online).
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -871,6 +917,11 @@ def interrupted_after(fragment: str) -> Iterator[None]:
 def test_migration_resumes_between_adding_a_column_and_its_default(
     books: Books, settings: Any
 ) -> None:
+    """Pre-deploy is killed right after it adds the second column.
+
+    The old release inserts a row, and the next run finishes without adding either
+    column again.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -898,6 +949,11 @@ def test_migration_that_allows_long_locks_is_resumed_without_the_option(
     books: Books,
     settings: Any,
 ) -> None:
+    """The first run is killed after its first ALTER TABLE that mentions n_id.
+
+    The second run copies the table without --allow-long-locks, because the migration
+    itself allows that.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -917,6 +973,7 @@ def test_migration_that_allows_long_locks_is_resumed_without_the_option(
 def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
     books: Books,
 ) -> None:
+    """The "%" in the column's comment must not be taken for a query parameter."""
     books.deploy()
     books.insert(title="a")
     books.add(
@@ -1040,6 +1097,10 @@ class FullTextIndex(Index):
 
 
 def test_column_with_a_fulltext_index_becomes_text(books: Books) -> None:
+    """Unlike an ordinary index, a FULLTEXT index is allowed on a text column.
+
+    After pre-deploy, the column already accepts 99 characters.
+    """
     index = FullTextIndex(fields=["code"], name="by_code")
     books.deploy(options={"indexes": [index]}, code=char(null=True))
     books.insert(title="a", code="x")

@@ -104,6 +104,11 @@ def test_statement_is_retried_only_when_the_known_holder_has_finished(
     books: Books,
     holding: tuple[str, ...],
 ) -> None:
+    """One client locks shop_book, and another has an unrelated transaction open.
+
+    The holder lets go at the third poll. In ``events``, an "attempt" is an ALTER TABLE,
+    and a "poll" is a pause before checking on the holder again.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(null=True)))
@@ -126,6 +131,9 @@ def test_statement_is_retried_only_when_a_suspected_transaction_has_finished(
     """The server doesn't say who has the lock, so any open transaction is a suspect.
 
     The first retry is immediate, and the second waits for one of them to finish.
+
+    In ``events``, an "attempt" is an ALTER TABLE, and a "poll" is a pause before
+    checking on the suspects again.
     """
     books.deploy()
     books.insert(title="a")
@@ -153,6 +161,9 @@ def test_statement_is_retried_only_when_an_unknown_table_lock_is_released(
     """The server doesn't say who has the lock, so any open transaction is a suspect.
 
     The first retry is immediate, and the second waits until the table is unlocked.
+
+    In ``events``, an "attempt" is an ALTER TABLE, and a "poll" is a pause before
+    checking on the lock again.
     """
     books.deploy()
     books.insert(title="a")
@@ -299,6 +310,11 @@ def test_table_of_the_same_name_in_another_database_is_ignored(books: Books) -> 
 
 
 def test_session_that_holds_the_target_of_a_new_key_is_found(books: Books) -> None:
+    """The new table's foreign key has to wait for a client that's updating shop_book.
+
+    migrate gives up, and its error names that client: as the holder on MySQL, and as
+    one of the open transactions on MariaDB.
+    """
     books.deploy()
     books.insert(title="a")
     fields = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]

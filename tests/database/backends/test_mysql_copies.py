@@ -185,7 +185,12 @@ def test_advice_avoids_a_copy_on_mysql(
     remedy: str,
     replacements: list[Any],
 ) -> None:
-    """The operation would copy the table, but the advised replacements don't."""
+    """The operation would copy the table, but the advised replacements don't.
+
+    On MySQL, migrate refuses ``operation``, and its error, the plan, and
+    check_migrations all print ``cause`` and ``remedy``. On both servers, the
+    ``replacements`` then deploy, one per migration, while the old release inserts rows.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
@@ -240,7 +245,13 @@ def test_advice_avoids_a_copy_on_mysql_and_mariadb(
     remedy: str,
     replacements: list[Any],
 ) -> None:
-    """The operation would copy the table, but the advised replacements don't."""
+    """The operation would copy the table, but the advised replacements don't.
+
+    migrate refuses ``operation``, and its error, the plan, and check_migrations all
+    print ``cause`` and ``remedy``. (If MariaDB can make the copy online, only
+    check_migrations --all does.) The ``replacements`` then deploy, one per migration,
+    while the old release inserts rows.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
@@ -303,6 +314,9 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
 
     With that, makemigrations writes a conversion that doesn't need a copy. If
     ``advised`` is set, the advice also suggests using that field instead of ``new``.
+
+    MariaDB 11.2 and later (copies_online) don't block writes for the copy, so their
+    plan has no advice, and only check_migrations --all gives it.
     """
     books.deploy(x=old)
     books.insert(title="a", x=1)
@@ -334,6 +348,11 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
 def test_text_with_an_empty_default_needs_the_recipe_only_on_mysql_9(
     books: Books, settings: Any
 ) -> None:
+    """MySQL 9 would copy the table to add the column, so pre-deploy refuses it.
+
+    The documented recipe is to add it as nullable and then alter it. Other servers
+    deploy the original migration while the old release inserts rows.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
@@ -381,6 +400,11 @@ def test_new_default_of_a_foreign_key_only_changes_the_state(
 def test_each_cause_in_a_migration_has_its_own_advice(
     books: Books, settings: Any
 ) -> None:
+    """The type change and the check each copy the table, and each gets its own remedy.
+
+    The helper takes a cause and a remedy, and looks for both in the commands' output.
+    Once the migration sets allow_long_locks, the advice stops and it deploys.
+    """
     books.deploy(x=models.IntegerField())
     books.insert(title="a", x=1)
     books.count_as_large()
@@ -416,6 +440,10 @@ def test_each_cause_in_a_migration_has_its_own_advice(
 def test_new_type_of_a_key_is_announced_for_the_tables_that_refer_to_it(
     books: Books,
 ) -> None:
+    """Widening Book.id also locks Shelf's table and its many-to-many table.
+
+    Renaming the model afterward is reported too, since Django re-adds the foreign keys.
+    """
     books.add(
         migrations.CreateModel("Book", [("id", models.AutoField(primary_key=True))]),
         migrations.CreateModel(
@@ -452,6 +480,10 @@ def test_new_type_of_a_key_is_announced_for_the_tables_that_refer_to_it(
 def test_conversion_is_not_advised_for_a_field_that_an_index_uses(
     books: Books, settings: Any
 ) -> None:
+    """The usual advice for a type change is to let makemigrations write a conversion.
+
+    Here, Meta.indexes uses x, so the output names the cause and says that it can't.
+    """
     options = {"indexes": [models.Index(fields=["x"], name="by_x")]}
     books.deploy(options=options, x=models.IntegerField())
     books.insert(title="a", x=1)
@@ -532,6 +564,10 @@ def test_documented_pt_online_schema_change_example_widens_a_key(
     """Follow docs/mysql.rst: plan the change, make it with the tool, and fake it.
 
     The example's migration changes the ID to a BigAutoField.
+
+    The page has four blocks: that migration, a shell session that runs migrate --plan,
+    the tool's command line, and a migrate --fake command. The tool's command must
+    contain the planned ALTER TABLE action.
     """
     require_program("pt-online-schema-change")
     source, session, copy_command, fake_command = read_documented_example()
@@ -563,7 +599,12 @@ def test_documented_pt_online_schema_change_example_widens_a_key(
 def test_documented_pt_online_schema_change_example_also_adds_a_column(
     books: Books, settings: Any, tmp_path: Path
 ) -> None:
-    """Follow docs/mysql.rst, but give the tool the planned SQL for a new column."""
+    """Follow docs/mysql.rst, but give the tool the planned SQL for a new column.
+
+    The page's shell session has a migrate --plan command and the ALTER TABLE that it
+    prints. The test swaps that action for the one that adds x, runs the tool, and fakes
+    0002. Migration 0003 then deploys normally.
+    """
     require_program("pt-online-schema-change")
     _, session, copy_command, fake_command = read_documented_example()
     plan_command, _, statement = session.splitlines()
@@ -601,6 +642,10 @@ def find_fake_commands(message: str) -> list[str]:
 
 
 def test_fake_is_offered_for_a_column_that_was_added_by_hand(books: Books) -> None:
+    """Adding x fails because it exists, and the error suggests one migrate --fake.
+
+    After running that command, the migration that adds z deploys normally.
+    """
     books.deploy(n=models.IntegerField(null=True))
     books.insert(title="a", n=1)
     books.add(migrations.AddField("Book", "x", models.IntegerField(null=True)))

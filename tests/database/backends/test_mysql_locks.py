@@ -34,6 +34,7 @@ from tests.support.fields import refer
     ],
 )
 def test_statement_that_may_copy_its_table_is_a_long_lock(action: str) -> None:
+    """Without a probe, each action is assumed to block writes (LOCK=SHARED)."""
     statement = Statement(f"ALTER TABLE a {action}", vendor="mysql")
     access = locks.analyze(statement, Forecast(), prober=None)
 
@@ -108,7 +109,11 @@ def test_statement_that_may_affect_other_tables_is_not_tried_on_a_copy(
     ],
 )
 def test_rare_copy_is_predicted(change: TableChange, cause: str) -> None:
-    """Each change makes the server copy table "a", and the prediction says why."""
+    """Each change makes the server copy table "a", and the prediction says why.
+
+    A change's arguments are the table, the column, and its new field, or its old and
+    new fields.
+    """
     lock_cause = predictions.predict_lock_cause(change)
 
     assert lock_cause is not None

@@ -31,6 +31,10 @@ pytestmark = only_postgresql
 def test_longer_column_is_no_longer_instant_with_an_object_that_needs_a_scan(
     database: None, sql: str
 ) -> None:
+    """keeps_rows() says whether a statement avoids scanning or rewriting the table.
+
+    That's true of lengthening a varchar, until the SQL adds its child table or index.
+    """
     execute(
         "CREATE TABLE item (code varchar(9), note text, price numeric(5, 2), n int)"
     )
@@ -109,6 +113,7 @@ def test_change_that_reads_the_rows_is_not_instant(database: None, action: str) 
 def test_column_that_may_get_a_value_for_each_row_is_a_long_lock(
     field: Field, cause: str
 ) -> None:
+    """Adding item.isbn is predicted to lock the table, and the prediction says why."""
     change = NewColumn("item", "isbn", field, has_index_on_expression=False)
     lock_cause = predictions.predict_lock_cause(change)
 

@@ -100,6 +100,10 @@ def test_quoted_table_is_migrated_as_by_django(
     ],
 )
 def test_quoted_table_is_rolled_back(books: Books, operations: list[Any]) -> None:
+    """After a full deployment, both stages of a rollback restore the original schema.
+
+    The old release inserts a row between those stages.
+    """
     books.deploy(
         options={"db_table": quote("shop_book")},
         pages=IntegerField(),
@@ -120,6 +124,7 @@ def test_quoted_table_is_rolled_back(books: Books, operations: list[Any]) -> Non
 
 
 def test_column_that_is_really_missing_is_still_noticed(books: Books) -> None:
+    """Pre-deploy gives "size" a temporary default. The column is then dropped."""
     books.deploy(
         options={"db_table": quote("shop_book")},
         pages=IntegerField(),

@@ -124,6 +124,11 @@ def site(project: Project, replication: Replication) -> Iterator[ReplicatedSite]
 
 
 def test_pre_deploy_ends_when_the_replica_has_the_column(site: ReplicatedSite) -> None:
+    """The site has an empty Book table on a primary and a replica.
+
+    While replication is paused, pre-deploy keeps waiting. Once it resumes, the command
+    succeeds, and the replica can query the new column.
+    """
     site.project.add(
         "shop",
         "0002_pages",
@@ -161,6 +166,10 @@ def test_pre_deploy_ends_when_the_replica_has_the_column(site: ReplicatedSite) -
 def test_each_run_fails_until_the_replica_has_caught_up(
     site: ReplicatedSite, operation: Any
 ) -> None:
+    """The site has Book(code) on a primary and a replica, and replication is paused.
+
+    The second run has nothing left to change, but it must still wait and give up.
+    """
     site.project.add("shop", "0002_change", [operation])
     site.replication.pause()
 
@@ -206,6 +215,7 @@ def test_lag_does_not_hold_up_a_deployment_without_migrations(
 
 
 def test_mirror_that_is_the_primary_is_not_waited_for(site: ReplicatedSite) -> None:
+    """write_settings(PORT=...) points the "replica" alias at the primary itself."""
     site.project.add(
         "shop",
         "0002_pages",
@@ -311,6 +321,10 @@ def test_wait_sees_the_queries_on_the_replica(site: ReplicatedSite) -> None:
 def test_backfill_slows_down_while_the_replica_lags_and_still_ends(
     site: ReplicatedSite,
 ) -> None:
+    """With replication paused and no lag tolerated, all 500 codes are still filled.
+
+    The command reports slowing down once, or never if MIGRATION_BACKFILL_PAUSE is None.
+    """
     site.replication.pause()
     rows = ", ".join(["(NULL)"] * 500)
     site.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
@@ -333,6 +347,7 @@ def fill_codes_with_for_each_batch(apps: Any, schema_editor: Any) -> None:
 def test_loop_in_batches_slows_down_while_the_replica_lags(
     site: ReplicatedSite,
 ) -> None:
+    """for_each_batch() fills 500 NULL codes while replication is paused."""
     site.replication.pause()
     rows = ", ".join(["(NULL)"] * 500)
     site.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
@@ -400,6 +415,7 @@ def test_waiting_needs_no_privilege(site: ReplicatedSite) -> None:
 
 @only_mysql
 def test_wait_works_with_global_transaction_ids(site: ReplicatedSite) -> None:
+    """Pre-deploy gives up on a paused replica, and succeeds once it resumes."""
     replication = site.replication
     if replication.kind == "mysql":  # MariaDB always has them.
         replication.enable_gtids()

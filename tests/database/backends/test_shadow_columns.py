@@ -325,6 +325,10 @@ def test_objects_that_are_unaffected_or_carried_over_allow_a_shadow_column(
 
 @only_postgresql
 def test_sequence_keeps_its_privileges(books: Books) -> None:
+    """Widening the key online replaces its sequence.
+
+    The new one must have the old one's grant, and not the schema's new default grant.
+    """
     books.deploy(id=AutoField(primary_key=True))
     books.insert(title="a")
     books.count_as_large()
@@ -373,6 +377,7 @@ def test_sequence_continues_after_the_last_key(books: Books, kind: str) -> None:
 
 @only_postgresql
 def test_index_keeps_the_name_that_the_migration_gives_it(books: Books) -> None:
+    """The shadow column's copy of the index must end up as by_pages, not by_n."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -393,6 +398,10 @@ def test_index_keeps_the_name_that_the_migration_gives_it(books: Books) -> None:
 def test_publication_in_an_inaccessible_schema_allows_a_shadow_column(
     books: Books,
 ) -> None:
+    """Only audit.shop_book is published, in a schema that the table's owner can't use.
+
+    That doesn't keep the real shop_book from changing its type online.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -622,6 +631,11 @@ def test_column_is_kept_if_a_constraint_has_no_copy(books: Books, sql: str) -> N
 def test_no_shadow_column_if_the_migration_changes_the_column_first(
     books: Books, operations: list[Any]
 ) -> None:
+    """The first operation alters or indexes n, and the second makes it a bigint.
+
+    A shadow column is built before the migration runs, so it would miss the first
+    change. Both commands say so, and the type is changed as in Django.
+    """
     options = {"unique_together": {("n", "row")}}
     books.deploy(options=options, n=IntegerField(), row=IntegerField())
     books.insert(title="a", n=1, row=1)
@@ -711,6 +725,10 @@ def test_no_shadow_column_if_the_migration_changes_the_column_first(
 def test_other_operations_in_the_migration_allow_a_shadow_column(
     books: Books, operations: list[Any]
 ) -> None:
+    """Each migration makes n a bigint, and it's still done online in a shadow column.
+
+    The other operations come later, send no SQL for n, or only drop its constraint.
+    """
     options = {"unique_together": {("n", "row")}}
     books.deploy(options=options, n=IntegerField(), row=IntegerField())
     books.insert(title="a", n=1, row=1)
@@ -730,6 +748,10 @@ def test_other_operations_in_the_migration_allow_a_shadow_column(
 
 @only_postgresql
 def test_keys_of_related_models_are_widened_online(books: Books) -> None:
+    """Changing Author.id also changes shop_book.author_id, before Book.id is changed.
+
+    That doesn't count as an earlier change to Book.id, so no table gets a long lock.
+    """
     books.deploy(id=AutoField(primary_key=True))
     books.insert(title="a")
     books.add(
@@ -757,6 +779,10 @@ def test_keys_of_related_models_are_widened_online(books: Books) -> None:
 def test_key_is_widened_under_a_lock_if_its_foreign_key_is_altered_first(
     books: Books,
 ) -> None:
+    """Altering Book.author before Author.id widens it rules out a shadow column.
+
+    Both commands give that reason, and migrate warns about the lock.
+    """
     books.deploy(id=AutoField(primary_key=True))
     books.insert(title="a")
     books.add(
@@ -785,6 +811,7 @@ def test_key_is_widened_under_a_lock_if_its_foreign_key_is_altered_first(
 
 @only_postgresql
 def test_new_column_that_is_extended_leaves_others_online(books: Books) -> None:
+    """Adding and then altering "note" doesn't keep n from getting a shadow column."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -801,6 +828,11 @@ def test_new_column_that_is_extended_leaves_others_online(books: Books) -> None:
 
 @only_postgresql
 def test_write_after_the_sync_trigger_was_dropped_is_kept(books: Books) -> None:
+    """Just before the swap, a client drops the trigger that updates the shadow column.
+
+    It then sets n to 7, which the swap would lose. The command stops, and a rerun keeps
+    the 7s.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -932,6 +964,10 @@ def test_old_release_can_write_after_a_failure(
 
 @only_postgresql
 def test_old_release_can_write_after_a_row_was_rejected(books: Books) -> None:
+    """1000000 doesn't fit a smallint, so the migration fails.
+
+    Its shadow column must be gone, or the old release's final INSERT would fail too.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)

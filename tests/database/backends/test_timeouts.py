@@ -129,6 +129,7 @@ def test_retry_does_not_lock_a_table_during_the_slow_work_before_it(
 def test_timeouts_are_set_for_each_alter_table_and_reset_afterward(
     books: Books,
 ) -> None:
+    """Each pair is lock_timeout and idle_in_transaction_session_timeout."""
     books.deploy()
     books.add(
         migrations.AddField("Book", "a", IntegerField(default=0)),
@@ -169,6 +170,7 @@ def test_empty_database_gets_no_timeouts(books: Books) -> None:
 def test_first_migration_has_a_timeout_if_the_database_has_tables(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """No migration has been applied yet, but a client is reading an existing table."""
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
     execute("CREATE TABLE legacy (id integer)")
     books.add(migrations.RunSQL("ALTER TABLE legacy ADD n integer"))

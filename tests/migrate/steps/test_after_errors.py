@@ -58,6 +58,11 @@ def killed_before(statement: str) -> Iterator[None]:
 
 @only_mysql
 def test_canceled_statement_of_a_temporary_change_is_not_skipped(books: Books) -> None:
+    """Pre-deploy is canceled twice while it makes the removed foreign key nullable.
+
+    The journal keeps the MODIFY as unfinished, so the third run sends it, and the new
+    release can insert a book without a sequel.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "sequel", refer("shop.Book", default=1)))
@@ -91,6 +96,10 @@ def test_canceled_statement_of_a_temporary_change_is_not_skipped(books: Books) -
 def test_rollback_does_not_complete_a_drop(
     books: Books, stage: list[str], by_release: bool
 ) -> None:
+    """migrate is killed just before it drops n, leaving that statement unfinished.
+
+    Each way of rolling back must abandon it instead of resuming it, so the 7 survives.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=7)
     books.add(migrations.RemoveField("Book", "n"))
@@ -165,6 +174,10 @@ def test_rollback_does_not_overlook_a_finished_drop(
 
 @only_mysql
 def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> None:
+    """Unapplying 0002 drops m and is killed before it drops n.
+
+    The migration is still recorded as applied, but migrate must not accept that state.
+    """
     books.deploy()
     books.insert(title="a")
     field = IntegerField(null=True)
@@ -186,6 +199,7 @@ def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> N
 def test_newer_release_does_not_complete_a_drop_before_its_rollout(
     books: Books,
 ) -> None:
+    """migrate is killed during RemoveField, and pre-deploy then leaves the column."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "sequel", refer("shop.Book", null=True)))
@@ -203,6 +217,7 @@ def test_newer_release_does_not_complete_a_drop_before_its_rollout(
 
 @only_mysql
 def test_old_release_does_not_complete_a_drop(books: Books) -> None:
+    """migrate drops m and is killed before n. It then runs without the migration."""
     books.deploy(n=IntegerField(null=True), m=IntegerField(null=True))
     books.insert(title="a", n=7, m=8)
     books.add(
@@ -229,6 +244,12 @@ def test_old_release_does_not_complete_a_drop(books: Books) -> None:
 def test_interrupted_conversion_is_completed_before_it_is_rolled_back(
     books: Books, statement: str
 ) -> None:
+    """migrate is killed after it starts dropping the triggers that sync n and cents.
+
+    That's either before it drops n, or before any trigger but the first. A later write
+    only reaches cents, so a rollback is refused until migrate has finished. It then
+    computes n = 900 / 100.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=7)
     books.add(migrations.AddField("Book", "cents", IntegerField(null=True)))

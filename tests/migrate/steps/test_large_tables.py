@@ -129,7 +129,12 @@ CHANGES_THAT_LOCK_REVIEWS: dict[str, list[Any]] = {
 def test_long_lock_on_a_table_that_is_reached_is_refused(
     books: Books, settings: Any, case: str
 ) -> None:
-    """Each change locks shop_review without being an operation on that model."""
+    """Each change locks shop_review without being an operation on that model.
+
+    Book is empty and Review has one row, so only shop_review is above the limit. The
+    cases include changing the type of Book.id, adding a foreign key to Review, and
+    indexing it in SQL. The RunPython would hold the lock for an unknown time.
+    """
     deploy_no_books_and_one_review(books)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
@@ -150,6 +155,11 @@ def test_long_lock_on_a_table_that_is_reached_is_refused(
 def test_long_lock_through_a_renamed_target_of_a_key_is_refused(
     books: Books, settings: Any
 ) -> None:
+    """Review.other refers to Book.n, so changing the type of n rewrites shop_review.
+
+    The rename before it must not hide that. Only shop_review has a row, and 0001 to
+    0003 are the setup, so the last migration isn't applied.
+    """
     deploy_no_books_and_one_review(books)
     key = models.ForeignKey(
         "shop.Book", models.CASCADE, to_field="n", null=True, related_name="+"
@@ -180,6 +190,7 @@ def test_long_lock_through_a_renamed_target_of_a_key_is_refused(
 def test_long_lock_on_a_table_that_the_command_has_filled_is_refused(
     books: Books, settings: Any
 ) -> None:
+    """shop_book starts empty, but 0003 inserts a row, so 0004's index is refused."""
     deploy_no_books_and_one_review(books)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
@@ -235,6 +246,11 @@ def database_with_large_reviews(books: Books) -> Database:
 def test_table_that_is_reached_indirectly_is_measured(
     database_with_large_reviews: Database,
 ) -> None:
+    """Only shop_review is large, and each case's last operation reaches it indirectly.
+
+    For example, it names the table in reverse SQL or db_table, or removes a foreign key
+    to it. The earlier operations only set up the state.
+    """
     for case, (*earlier, last) in CHANGES_THAT_TOUCH_REVIEWS_INDIRECTLY.items():
         state = MigrationLoader(None).project_state()
         for operation in earlier:
@@ -250,6 +266,11 @@ def test_table_that_is_reached_indirectly_is_measured(
 def test_table_that_a_temporary_change_reaches_is_measured(
     database_with_large_reviews: Database,
 ) -> None:
+    """Only shop_review is large, and each journal entry on its own may involve it.
+
+    The entries are for the table itself, Book's key to it, the column that it refers
+    to, and an unfinished statement that names no table.
+    """
     state = MigrationLoader(None).project_state()
     ADD_BEST_KEY_TO_REVIEW.state_forwards("shop", state)
     journal = database_with_large_reviews.journal
@@ -270,6 +291,7 @@ def test_table_that_a_temporary_change_reaches_is_measured(
 def test_table_that_the_plan_renames_keeps_its_size(
     books: Books, settings: Any
 ) -> None:
+    """The plan will have renamed shop_review, whose one row exceeds the limit of 0."""
     deploy_no_books_and_one_review(books)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
@@ -295,6 +317,7 @@ def reports_alias() -> Iterator[dict[str, Any]]:
 
 
 def test_other_alias_is_not_loaded(books: Books, reports_alias: dict[str, Any]) -> None:
+    """The fixture adds a "reports" alias, and no command creates its connection."""
     books.deploy()
     execute("INSERT INTO shop_book (title) VALUES ('a')")
     books.count_as_large()

@@ -113,6 +113,11 @@ def migrate_while_a_client_locks_books(
 def test_code_runs_once_although_a_statement_waits(
     books: Books, operations: list[Any]
 ) -> None:
+    """A client locks shop_book until migrate reports that it's waiting.
+
+    send_mail() and SendMail append to ``outbox``, so retrying the whole migration would
+    leave two mails there.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(*operations)
@@ -125,6 +130,7 @@ def test_code_runs_once_although_a_statement_waits(
 
 @only_postgresql
 def test_reverse_code_runs_once(books: Books) -> None:
+    """Unapplying sends mail, and then has to wait for a client to drop the column."""
     books.deploy()
     books.insert(title="a")
     books.add(
@@ -139,6 +145,7 @@ def test_reverse_code_runs_once(books: Books) -> None:
 
 @only_postgresql
 def test_own_apply_method_runs_once(books: Books) -> None:
+    """The migration overrides apply() to send mail, and its AddField has to wait."""
     books.deploy()
     books.insert(title="a")
     books.add(ADD_NULLABLE_STOCK, name="stock")
@@ -197,6 +204,7 @@ def test_command_stops_if_it_cannot_see_its_own_locks(books: Books) -> None:
 def test_statement_after_code_is_not_retried_for_long(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The client never releases its lock, so migrate gives up after 0.3 seconds."""
     books.deploy()
     books.insert(title="a")
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER_CODE", 0.3)
@@ -212,6 +220,7 @@ def test_statement_after_code_is_not_retried_for_long(
 
 
 def test_deadlock_in_code_is_named_and_not_retried(books: Books) -> None:
+    """The function changes the title and deadlocks. It asserts that it runs once."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.RunPython(change_title_and_deadlock))
