@@ -62,6 +62,11 @@ pytestmark = only_postgresql
 def test_migration_changes_the_foreign_key_that_it_has_added(
     books: Books, later_operations: list[Any]
 ) -> None:
+    """On a large table, the new key's constraint is added separately from its column.
+
+    It must reflect ``later_operations`` in the same migration. ``migrate_as_planned()``
+    runs migrate, and checks that it sends the SQL that --plan shows.
+    """
     books.add(migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
     books.deploy()
     books.insert(title="a")

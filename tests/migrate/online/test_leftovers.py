@@ -108,6 +108,11 @@ def test_migrate_adopts_what_was_built(books: Books, operation: Any) -> None:
 def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(
     books: Books,
 ) -> None:
+    """The killed run has already built bigint copies of id and sequel_id.
+
+    The next run takes them over, with the row that was inserted in between, and doesn't
+    build an index or validate a constraint again.
+    """
     fields: dict[str, Any] = {
         "id": IntegerField(primary_key=True),
         "sequel": ForeignKey("shop.Book", CASCADE, null=True),
@@ -147,6 +152,10 @@ def test_prebuilt_column_stays_if_its_edited_migration_takes_it_over(
 
 @only_postgresql
 def test_prebuilt_objects_survive_an_unrelated_deployment(books: Books) -> None:
+    """A hotfix is deployed without 0002, whose killed run left a column and an index.
+
+    Both stay in the journal, so 0002 later needs no index build or validation.
+    """
     books.deploy(n=IntegerField(null=True), k=IntegerField(null=True))
     books.insert(title="a", n=1, k=5)
     books.insert(title="b", n=None, k=6)
@@ -173,6 +182,10 @@ def test_prebuilt_objects_survive_an_unrelated_deployment(books: Books) -> None:
 
 @only_postgresql
 def test_prebuilt_column_and_index_survive_other_changes(books: Books) -> None:
+    """A hotfix replaces 0002, whose killed run left the column isbn and its index.
+
+    It changes another column and another table's isbn, so both stay in the journal.
+    """
     books.deploy(n=IntegerField(null=True), k=IntegerField(null=True))
     books.insert(title="a", n=1, k=5)
     books.insert(title="b", n=None, k=6)
@@ -407,6 +420,7 @@ def test_naming_the_last_applied_migration_gives_up_what_was_built(
 def test_regenerated_migration_gets_none_of_the_earlier_constraints(
     books: Books,
 ) -> None:
+    """The killed run left a unique index, but sequel is no longer one-to-one."""
     books.deploy(n=IntegerField(null=True), k=IntegerField(null=True))
     books.insert(title="a", n=1, k=5)
     books.insert(title="b", n=None, k=6)

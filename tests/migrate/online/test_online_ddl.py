@@ -293,7 +293,11 @@ def without_generated_names(lines: list[str]) -> list[str]:
 
 @pytest.mark.parametrize("name", CASES_FOR_THIS_DATABASE)
 def test_schema_matches_djangos_in_both_directions(books: Books, name: str) -> None:
-    """Each case is a migration that changes an index, a constraint or a field."""
+    """Each case is a migration that changes an index, a constraint or a field.
+
+    ``CHANGES`` has its operations on Order, a table with ``ROWS`` rows. On PostgreSQL,
+    migrate is killed and rerun before each lasting change.
+    """
     deploy_large_order_table(books)
     books.add(*CHANGES[name])
 
@@ -354,6 +358,7 @@ def test_field_can_be_removed_and_added_again(books: Books) -> None:
 
 @only_postgresql
 def test_type_and_not_null_change_together_as_with_django(books: Books) -> None:
+    """Order.weight starts as a nullable integer, and is NULL in thousands of rows."""
     deploy_large_order_table(books)
     books.add(
         migrations.AlterField("Order", "weight", BigIntegerField(default=1)),
@@ -369,6 +374,7 @@ def test_type_and_not_null_change_together_as_with_django(books: Books) -> None:
 def test_online_ddl_works_with_prepared_statements(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """psycopg prepares every statement here, and migrate must not raise an error."""
     deploy_large_order_table(books)
     options = {"server_side_binding": True, "prepare_threshold": 0}
     monkeypatch.setitem(connection.settings_dict, "OPTIONS", options)
@@ -789,6 +795,10 @@ def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
 
 @only_postgresql
 def test_shadow_column_stays_unless_a_target_in_its_app_is_named(books: Books) -> None:
+    """A full disk stops a type change after it has added a shadow column to Order.
+
+    Neither migrating another app nor faking the migration drops that column.
+    """
     deploy_large_order_table(books)
     books.add(
         migrations.AlterField("Order", "number", BigIntegerField()), name="change"
@@ -883,6 +893,10 @@ def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(
 def test_new_field_can_take_the_old_name_of_a_renamed_one(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """In a third-party app, the column number exists until its rename has run.
+
+    It must not be mistaken for the new field's column, or prevent adding that.
+    """
     deploy_large_order_table(books)
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     again = migrations.AddField("Order", "number", IntegerField(null=True))
@@ -963,6 +977,7 @@ def kill_migrate_during_unique_index_build(books: Books) -> None:
 def test_killed_index_build_leaves_no_invalid_index_after_the_next_run(
     books: Books,
 ) -> None:
+    """Killing CREATE INDEX CONCURRENTLY leaves an invalid index on Order."""
     deploy_large_order_table(books)
     books.add(add_unique_constraint_to_order("number", "note"), name="unique")
     kill_migrate_during_unique_index_build(books)
@@ -1005,6 +1020,7 @@ def test_killed_index_build_leaves_no_invalid_index_if_its_migration_is_replaced
 def test_sql_that_cannot_run_in_a_transaction_is_not_wrapped_in_one(
     sql: str, books: Books
 ) -> None:
+    """PostgreSQL would reject either statement inside a transaction."""
     deploy_large_order_table(books)
     books.add(migrations.RunSQL(sql), name="sql", atomic=False)
 

@@ -47,6 +47,10 @@ TEXT_WITH_PERCENT_SIGNS = "100% 'a' %s %% %(name)s"
 def test_altered_column_is_the_same_as_with_django(
     books: Books, old: Field, new: Field
 ) -> None:
+    """n becomes required on a large table, with a default that's a query parameter.
+
+    Rewriting Django's statements to run online must not lose it or garble a "%" in it.
+    """
     # A NULL can only be replaced if the new field has a default.
     has_default = new.has_default() or new.has_db_default()
     books.deploy("'a', 1", "'b', NULL" if has_default else "'b', 3", n=old)
@@ -97,6 +101,7 @@ def test_percent_signs_stay_in_indexes_and_constraints(books: Books) -> None:
 
 @only_postgresql
 def test_prebuilt_column_is_not_reused_with_another_default(books: Books) -> None:
+    """The interrupted run has already added n, filled with the first default, 1."""
     books.deploy()
     books.insert(title="a")
     books.count_as_large()

@@ -35,6 +35,10 @@ def test_new_unique_field_gets_its_tablespace(
     model_options: dict[str, Any],
     setting: str,
 ) -> None:
+    """With a tablespace, the constraint isn't built online, and the plan says so.
+
+    The tablespace comes from the field, the model's Meta, or DEFAULT_INDEX_TABLESPACE.
+    """
     settings.DEFAULT_INDEX_TABLESPACE = setting
     books.deploy(options=model_options)
     books.insert(title="a")

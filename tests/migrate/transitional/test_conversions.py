@@ -463,6 +463,11 @@ def test_null_is_kept_if_both_fields_are_nullable(project: Project) -> None:
 def test_conversion_is_deployed_together_with_later_migrations(
     project: Project, later_migrations: list[list[Any]]
 ) -> None:
+    """Product.price, an integer, is converted to a decimal field, amount.
+
+    Each inner list is one more migration of the same release. The old release's writes
+    must still be converted, and survive a rollback.
+    """
     fields = {"price": IntegerField(), "size": IntegerField(default=2)}
     both = BothReleases(project, fields, rows=[{"price": 3}, {"price": 5}])
     both.develop(*CONVERT_PRICE_TO_DECIMAL_AMOUNT)
@@ -529,6 +534,7 @@ TRIGGER_THAT_MAKES_PRICE_POSITIVE = {
 def test_value_that_a_trigger_of_the_project_writes_is_converted(
     project: Project,
 ) -> None:
+    """The project's own trigger turns -7 into 7, so amount must be 7 as well."""
     both = BothReleases(project, {"price": IntegerField()}, rows=[])
     execute(TRIGGER_THAT_MAKES_PRICE_POSITIVE[connection.vendor])
     both.develop(*CONVERT_PRICE_TO_DECIMAL_AMOUNT)
@@ -566,6 +572,10 @@ def test_plain_migrate_applies_and_unapplies_a_whole_conversion(
 def test_old_field_returns_with_its_data_instead_of_its_default(
     project: Project,
 ) -> None:
+    """price is removed by a later migration than the one that converts it.
+
+    Unapplying the removal fills it with 0, so the rollback has to copy amount back.
+    """
     rows = [{"price": 3}, {"price": 5}]
     both = BothReleases(
         project, {"price": IntegerField(null=True, default=0)}, rows=rows
@@ -738,6 +748,11 @@ def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -
 def test_invalid_conversion_is_refused_before_anything_changes(
     project: Project, added_field: str, forwards: Any, backwards: Any, message: str
 ) -> None:
+    """``forwards`` computes amount, and ``backwards`` the old fields of Product.
+
+    Each case has one mistake, such as a field that doesn't exist, which ``message``
+    names.
+    """
     old_fields = {
         "price": IntegerField(),
         "brand": ForeignKey("self", CASCADE, null=True),
@@ -804,6 +819,7 @@ def test_conversion_of_a_field_from_the_same_deployment_is_refused(
 
 
 def test_row_that_converts_to_null_is_named_and_can_be_fixed(project: Project) -> None:
+    """ "XL" converts to NULL, but the new field width is required."""
     both = BothReleases(
         project,
         {"size": char(100)},
@@ -830,6 +846,7 @@ def test_row_that_converts_to_null_is_named_and_can_be_fixed(project: Project) -
     connection.vendor == "sqlite", reason="SQLite stores any value in any column."
 )
 def test_row_that_overflows_is_named_and_can_be_fixed(project: Project) -> None:
+    """amount allows six digits before the point, and the second price has seven."""
     both = BothReleases(
         project, {"price": IntegerField()}, rows=[{"price": 7}, {"price": 1_234_567}]
     )

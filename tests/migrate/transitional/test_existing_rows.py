@@ -50,6 +50,11 @@ def assert_omitted_columns_get_server_time(*names: str) -> None:
 @small_and_large_table
 @pytest.mark.usefixtures("_auckland_time_zone")
 def test_new_timestamp_has_djangos_value(books: Books, size: str) -> None:
+    """Add date and time fields to a table with a row, in a time zone far from UTC.
+
+    That row gets Django's values, including one-off defaults. A row that the old
+    release inserts during the rollout gets the server's time instead.
+    """
     books.deploy()
     books.insert(title="before")
     if size == "large":
@@ -83,7 +88,11 @@ def test_new_timestamp_has_djangos_value(books: Books, size: str) -> None:
 @small_and_large_table
 @pytest.mark.usefixtures("_auckland_time_zone")
 def test_required_timestamp_has_djangos_value(books: Books, size: str) -> None:
-    """Existing NULLs get the default, in batches if the table is large."""
+    """Existing NULLs get the default, in batches if the table is large.
+
+    A row that the old release inserts during the rollout gets the server's time
+    instead.
+    """
     books.deploy()
     books.insert(title="before")
     books.insert(title="earlier")
@@ -206,6 +215,10 @@ def test_new_foreign_key_becomes_required(books: Books, size: str) -> None:
 def test_new_field_whose_type_changes_gets_the_final_default(
     books: Books, size: str, added: Field, altered: Field
 ) -> None:
+    """One deployment adds state as ``added``, then changes it to ``altered``.
+
+    A row that the old release inserts gets the second default, even though True == 1.
+    """
     books.deploy()
     books.insert(title="before")
     if size == "large":
@@ -224,6 +237,7 @@ def test_new_field_whose_type_changes_gets_the_final_default(
 
 @small_and_large_table
 def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -> None:
+    """state's temporary default, "none", can't be cast when it becomes an integer."""
     books.deploy()
     books.insert(title="before")
     if size == "large":

@@ -254,7 +254,12 @@ def test_each_class_has_a_sample() -> None:
 def test_pre_deploy_leaves_nothing_to_do(
     project: Project, examples: Examples, change: str
 ) -> None:
-    """Make one change, such as "required", to a field of each class that allows it."""
+    """Make one change, such as "required", to a field of each class that allows it.
+
+    ``make_old`` and ``make_new`` build each release's field of Product: for "required",
+    with and without null=True. After one --pre-deploy, in either direction, --check
+    must pass and a second run must send no DDL.
+    """
     samples, make_old, make_new = FIELD_CHANGES[change]
     if change == "unique-with-null" and is_mariadb():
         # Django loses these columns' CHECK, whereas a temporary change keeps it.
@@ -280,6 +285,11 @@ def test_pre_deploy_leaves_nothing_to_do(
 def test_pre_deploy_with_arguments_leaves_nothing_to_do(
     project: Project, forwards: list[str], backwards: list[str]
 ) -> None:
+    """Product.key stops being unique, and Product.slug becomes unique.
+
+    ``forwards`` and ``backwards`` are migrate's arguments. After one --pre-deploy with
+    either, --check must pass and a second run must send no DDL.
+    """
     old_fields = {"slug": models.SlugField(), "key": models.UUIDField(unique=True)}
     both = BothReleases(project, old_fields, rows=[])
     both.develop(migrations.AlterField("product", "key", models.UUIDField()))  # 0002
@@ -296,6 +306,11 @@ def test_pre_deploy_with_arguments_leaves_nothing_to_do(
 def test_pre_deploy_with_a_target_and_its_rollback_leave_nothing_to_do(
     project: Project,
 ) -> None:
+    """Product.key stops being unique, and Product.slug becomes unique.
+
+    After "--pre-deploy shop 0003", --check must pass and a second run must send no DDL.
+    The same goes for the first stage of the rollback to 0001.
+    """
     old_fields = {"slug": models.SlugField(), "key": models.UUIDField(unique=True)}
     both = BothReleases(project, old_fields, rows=[])
     both.develop(migrations.AlterField("product", "key", models.UUIDField()))  # 0002
@@ -310,7 +325,11 @@ def test_pre_deploy_with_a_target_and_its_rollback_leave_nothing_to_do(
 
 
 def test_postponed_constraint_stays_postponed(project: Project) -> None:
-    """Once the new field is applied, its uniqueness seems to imply the constraint."""
+    """Once the new field is applied, its uniqueness seems to imply the constraint.
+
+    A second --pre-deploy must not conclude that it can now add the constraint to
+    Product.
+    """
     both = BothReleases(project, {"name": models.SlugField()}, rows=[])
     code = models.IntegerField(null=True, unique=True)
     both.develop(migrations.AddField("product", "code", code))
@@ -341,6 +360,11 @@ def test_rollback_after_pre_deploy_leaves_no_option_of_a_postponed_field(
 
 
 def test_backfill_fills_a_new_field_of_each_class(books: Books) -> None:
+    """Add a nullable field of each class, and backfill it with a valid value.
+
+    For example, an EmailField gets "a@example.com", and a foreign key gets the row's
+    own ID. Both rows are all NULL during the rollout, and have no NULLs after it.
+    """
     books.deploy()
     books.insert(title="before")
     key = {"to": "shop.Book", "related_name": "+", "on_delete": models.CASCADE}
@@ -365,7 +389,11 @@ def test_backfill_fills_a_new_field_of_each_class(books: Books) -> None:
 
 
 def test_backfill_of_a_new_field_without_nulls_is_refused(books: Books) -> None:
-    """Adding any of these fields fills existing rows, leaving no NULLs to backfill."""
+    """Adding any of these fields fills existing rows, leaving no NULLs to backfill.
+
+    Each sample is a field class with a valid value. The fields get their values from
+    auto_now, auto_now_add, default, db_default or blank=True.
+    """
     books.deploy()
     books.insert(title="a")
     fields = [

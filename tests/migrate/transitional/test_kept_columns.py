@@ -81,6 +81,7 @@ def test_other_options_may_change_with_the_name(
 
 
 def test_foreign_key_may_get_another_related_name(books: Books) -> None:
+    """The key place is renamed to shelf in models.py, and keeps its column."""
     books.deploy(place=ForeignKey("shop.book", CASCADE))
     books.execute_in_both(
         "INSERT INTO shop_book (id, title, place_id) VALUES (1, 'a', 1)"
@@ -95,6 +96,10 @@ def test_foreign_key_may_get_another_related_name(books: Books) -> None:
 
 
 def test_new_type_is_not_advised_to_get_a_new_column(books: Books) -> None:
+    """makemigrations refuses to rename place to shelf and make it an integer at once.
+
+    The rename alone, which it advises, keeps the column and its value.
+    """
     books.deploy(place=CharField(max_length=20))
     books.insert(title="a", place="7")
 
@@ -118,6 +123,10 @@ def test_new_type_is_not_advised_to_get_a_new_column(books: Books) -> None:
 def test_advice_on_a_removal_and_an_addition_keeps_the_values(
     books: Books, files: list[list[str]]
 ) -> None:
+    """Removing place and adding shelf with the same column would lose "attic".
+
+    ``files`` lists the operations of each migration. The error first suggests a rename.
+    """
     books.deploy(place=CharField(max_length=20))
     books.insert(title="a", place="attic")
     operations = {
@@ -219,7 +228,11 @@ def rename_place_and_prequel_with_constraints(books: Books, **options: Any) -> N
 
 
 def test_no_sql_runs_for_indexes_and_constraints(books: Books) -> None:
-    """The fields keep their columns, so only Syzygy's own tables see any DDL."""
+    """The fields keep their columns, so only Syzygy's own tables see any DDL.
+
+    makemigrations has renamed two fields that are part of every kind of index and
+    constraint. The loop deploys that and rolls it back, both in two stages.
+    """
     rename_place_and_prequel_with_constraints(books)
     rollback = ["--rollback-to", old_release()]
 
@@ -232,6 +245,10 @@ def test_no_sql_runs_for_indexes_and_constraints(books: Books) -> None:
 
 
 def test_constraints_hold_if_the_field_is_also_altered(books: Books) -> None:
+    """makemigrations renames place and makes it nullable, keeping its column.
+
+    Its unique and check constraints hold after each stage of a deployment and rollback.
+    """
     rename_place_and_prequel_with_constraints(books, null=True)
     duplicate_row = "'a', 'attic'"  # The table already has this row.
     row_that_fails_the_check = "'z', 'hall'"  # It requires title < place.

@@ -225,6 +225,10 @@ def test_temporary_default_follows_a_rename(
 def test_rollback_ends_the_temporary_changes_of_a_renamed_column(
     books: Books, options: dict[str, Any], later_operation: Any
 ) -> None:
+    """n is renamed to size, then relaxed for the postponed ``later_operation``.
+
+    The rollback has to undo that temporary change, although the column's name changes.
+    """
     books.deploy(n=IntegerField(), code=char(), options=options)
     books.insert(title="a", n=1, code="x")
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY), name="rename")

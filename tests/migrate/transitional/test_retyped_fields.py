@@ -65,6 +65,10 @@ def delete_migrations(books: Books, *numbers: str) -> None:
 def test_added_field_keeps_its_default_through_a_conversion(
     books: Books, field: Field
 ) -> None:
+    """Book.a is added with the default 3, then converted to ``field`` in column b.
+
+    The existing rows must keep the 3, not get the final field's NULL or 1.
+    """
     books.deploy()
     books.insert(title="x")
     books.insert(title="y")
@@ -215,6 +219,7 @@ def test_adding_and_converting_a_field_is_fixed_by_deploying_twice(
 
 
 def test_new_field_needs_a_default_of_its_final_type(books: Books) -> None:
+    """The old release omits the column, but its only default was a one-off integer."""
     books.deploy()
     books.insert(title="x")
     books.add(
@@ -236,6 +241,11 @@ def test_new_field_needs_a_default_of_its_final_type(books: Books) -> None:
 def test_new_field_gets_its_final_column_before_it_loses_its_default(
     books: Books,
 ) -> None:
+    """One AlterField renames the column to b and drops its db_default.
+
+    The new release needs the rename before the rollout, but the old one needs the
+    default until after it. That's refused until they're separate migrations.
+    """
     books.deploy()
     books.insert(title="x")
     books.add(migrations.AddField("book", "a", IntegerField(db_default=3)))
@@ -255,6 +265,10 @@ def test_new_field_gets_its_final_column_before_it_loses_its_default(
 
 
 def test_new_field_gets_its_final_type_before_it_is_backfilled(books: Books) -> None:
+    """The last migration makes Book.a both a float and required.
+
+    It has to wait for the backfill, but the new release writes floats before that.
+    """
     books.deploy()
     books.insert(title="x")
     books.add(migrations.AddField("book", "a", IntegerField(null=True)))
@@ -318,6 +332,10 @@ def test_index_of_a_renamed_column_is_dropped_for_a_rollback(books: Books) -> No
 def test_plain_migrate_unapplies_the_conversion_of_a_required_field(
     books: Books, options: dict[str, Any], by_release: bool
 ) -> None:
+    """Convert a required integer to a nullable decimal, and go back in one command.
+
+    The old column must return with its values, and with the constraints in ``options``.
+    """
     books.deploy(a=IntegerField(**options))
     books.insert(title="x", a=7)
     books.insert(title="y", a=8)
@@ -428,6 +446,10 @@ def test_stale_values_of_a_rolled_back_release_are_replaced_as_advised(
 
 
 def test_release_is_deployed_again_after_an_interrupted_rollback(books: Books) -> None:
+    """The rollback is killed before it copies state back to the restored code column.
+
+    Deploying again must keep state's values, not convert them from the unfilled column.
+    """
     books.deploy(code=char(default="draft"))
     books.insert(title="x", code="draft")
     books.insert(title="y", code="live")
@@ -568,6 +590,10 @@ def assert_distinct_values_and_djangos_schema(name: str) -> None:
 def test_new_unique_field_gets_its_values_before_it_replaces_the_key(
     books: Books, files: int
 ) -> None:
+    """Django would give both rows the same UUID, so it couldn't become the key.
+
+    Each row must get its own, whether the operations are in one migration or two.
+    """
     books.deploy()
     books.insert(title="x")
     books.insert(title="y")
@@ -597,6 +623,10 @@ def test_new_unique_field_gets_its_values_before_it_replaces_the_key(
 def test_new_unique_field_gets_its_values_if_its_migration_renames_it(
     books: Books, rename: Any, model_name: str, field_name: str, first_step: list[str]
 ) -> None:
+    """Each existing row needs its own UUID, although the field or model is renamed.
+
+    ``model_name`` and ``field_name`` are the names after ``rename``.
+    """
     books.deploy(options={"db_table": "shop_book"})
     books.insert(title="x")
     books.insert(title="y")
@@ -667,6 +697,7 @@ def test_new_unique_field_gets_its_values_if_the_key_is_renamed_and_widened(
 def test_successor_of_a_new_unique_field_keeps_its_nulls(
     books: Books, first_step: list[str]
 ) -> None:
+    """The UUIDs for the first field must not end up in a later one with its name."""
     books.deploy()
     books.insert(title="x")
     books.insert(title="y")
@@ -708,6 +739,11 @@ def test_two_new_unique_fields_become_texts_beside_a_foreign_key(books: Books) -
 def test_two_optional_unique_fields_get_values_beside_a_foreign_key(
     books: Books, first_step: list[str]
 ) -> None:
+    """Two rows and two unique fields need four different UUIDs.
+
+    On PostgreSQL, updating a row twice leaves checks of its foreign key pending, which
+    would make an ALTER TABLE in the same transaction fail.
+    """
     books.deploy()
     books.insert(title="a")
     books.insert(title="b")

@@ -167,6 +167,7 @@ def test_key_removed_from_the_state_may_be_omitted_and_keeps_its_constraint(
 def test_unique_column_removed_from_the_state_may_be_omitted(
     books: Books, is_dropped: bool
 ) -> None:
+    """The new release omits size, so it needs NULL: a constant wouldn't be unique."""
     books.deploy(
         options={"constraints": [UniqueConstraint(fields=["size"], name="once")]},
         size=IntegerField(),
@@ -192,6 +193,10 @@ def test_unique_column_removed_from_the_state_may_be_omitted(
     "sql", ["", "ALTER TABLE shop_book DROP COLUMN size"], ids=["kept", "dropped"]
 )
 def test_column_of_a_renamed_model_may_be_omitted(books: Books, sql: str) -> None:
+    """The new release has no size field, so its INSERT must work after --pre-deploy.
+
+    The postponed removal refers to the model by its new name, Tome.
+    """
     books.deploy(options={"db_table": "shop_book"}, size=IntegerField())
     books.add(migrations.RenameModel("Book", "Tome"), stage="post_deploy")
     removal = migrations.RemoveField("tome", "size")
@@ -249,6 +254,10 @@ def test_separate_halves_are_rolled_back(books: Books, operation: Any) -> None:
 def test_redefined_new_field_loses_its_temporary_default(
     books: Books, operation: Any
 ) -> None:
+    """code gets the temporary default "x", then is redefined only in the state.
+
+    The old release can use that default during the rollout, but it's gone afterward.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("book", "code", char(default="x")))

@@ -235,7 +235,12 @@ def _few_apps(settings: Any) -> None:
 def test_both_releases_work_during_a_rollout_and_its_rollback(
     change: ReleaseChange, project: Project, database: None
 ) -> None:
-    """Each case is a model change from support/changes.py, such as adding a field."""
+    """Each case is a model change from support/changes.py, such as adding a field.
+
+    ``PreparedDeployment`` deploys the old models and writes the new ones' migrations.
+    ``read_and_write_with()`` has those releases create, read, update and delete each
+    other's rows, and fails if they can't. ``snapshot()`` describes the schema.
+    """
     deployment = PreparedDeployment(change, project)
     rollback = "--rollback-to", deployment.old_release
 

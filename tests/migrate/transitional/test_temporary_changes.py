@@ -140,7 +140,12 @@ def test_change_is_on_record_until_its_migration_is_applied(
 def test_old_release_ends_temporary_changes_only_when_it_rolls_back(
     books: Books, change: PostponedChange, by_release: bool
 ) -> None:
-    """Each case is a postponed operation, such as removing a required field."""
+    """Each case is a postponed operation, such as removing a required field.
+
+    After --pre-deploy, the old release's plain migrate must keep the temporary changes,
+    such as a default for that field. Its rollback, with --rollback-to or to 0001, ends
+    them.
+    """
     books.deploy(n=change.field, options=change.options)
     books.add(change.operation, name="change")
 
@@ -214,6 +219,10 @@ def test_rollback_keeps_the_column_of_a_later_release(
 def test_older_release_keeps_the_journal_entry_of_an_unknown_constraint(
     books: Books,
 ) -> None:
+    """--pre-deploy drops the check early, for a removal that's still postponed.
+
+    A release that has neither migration then runs migrate, and must not forget that.
+    """
     books.deploy(n=IntegerField())
     books.add(
         migrations.AddConstraint(
@@ -249,6 +258,7 @@ def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
 
 
 def test_postponed_alteration_keeps_the_default_of_a_new_column(books: Books) -> None:
+    """The old release omits size, so it still needs the first temporary default."""
     books.deploy()
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
 
@@ -279,6 +289,7 @@ def test_column_that_becomes_required_before_the_rollout_may_be_omitted(
 def test_column_that_becomes_required_before_its_removal_may_be_omitted(
     books: Books,
 ) -> None:
+    """The INSERT omits n once it's required, so it needs a temporary default."""
     books.deploy()
     books.add(migrations.AddField("Book", "n", IntegerField(null=True, default=3)))
     books.add(
@@ -421,6 +432,10 @@ def test_manual_change_stops_the_command_until_it_is_settled(books: Books) -> No
 
 @only_mysql
 def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> None:
+    """MySQL redefines a whole column to allow NULL, and again to disallow it.
+
+    That must not lose the collation and the comment, which Django doesn't know about.
+    """
     collation_and_comment = """
         SELECT collation_name, column_comment FROM information_schema.columns
         WHERE table_schema = database() AND column_name = 'code'
@@ -486,6 +501,10 @@ def test_status_never_advises_to_roll_back_the_next_release(books: Books) -> Non
 
 
 def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> None:
+    """Book moves to "press" in the deployment that gives size a temporary default.
+
+    The default must still be dropped, so an INSERT without a size fails in the end.
+    """
     books.deploy()
     books.insert(title="a")
     size = IntegerField(default=3)
@@ -525,6 +544,10 @@ def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> 
 @only_servers
 @pytest.mark.parametrize("action", ["SET DEFAULT 3", "SET DEFAULT 5", "DROP DEFAULT"])
 def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
+    """What RunSQL does to size's default must outlast the post-deploy stage.
+
+    That stage would otherwise drop the default, taking it for the temporary one.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(
@@ -540,6 +563,7 @@ def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
 
 
 def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) -> None:
+    """0002 converts n to the text field label, and is squashed between its stages."""
     books.deploy(n=IntegerField())
     books.insert(title="a", n=1)
     books.add(*CONVERT_N_TO_TEXT_LABEL, name="convert")
@@ -616,6 +640,7 @@ def test_column_with_a_temporary_default_can_become_text(books: Books) -> None:
 
 
 def test_column_of_a_postponed_removal_is_not_added_again(books: Books) -> None:
+    """The old release's isbn uses the column "code", which the new field needs."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "isbn", char(null=True, db_column="code")))
