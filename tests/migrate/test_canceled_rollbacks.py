@@ -72,6 +72,10 @@ def test_printed_commands_roll_back_again(
 def test_printed_commands_also_roll_back_the_release_that_canceled(
     books: Books, target: list[str]
 ) -> None:
+    """``target`` rolls back to 0001, and a release that adds ``blurb`` cancels that.
+
+    The warning prints two commands, which unapply ``blurb`` along with 0002 and 0003.
+    """
     deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", *target)
     books.add(migrations.AddField("Book", "blurb", models.TextField(null=True)))
@@ -127,6 +131,10 @@ def test_refused_command_cancels_nothing(books: Books) -> None:
 
 @both_kinds_of_rollback
 def test_old_release_cancels_nothing(books: Books, target: list[str]) -> None:
+    """The old code runs both stages between the two commands of a rollback to 0001.
+
+    ``--status`` still advises the rollback's second command.
+    """
     deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", *target)
     books.delete("0002_total", "0003_remove_pages")
@@ -136,6 +144,7 @@ def test_old_release_cancels_nothing(books: Books, target: list[str]) -> None:
 
 
 def test_old_release_says_so_if_it_cancels_by_naming_a_target(books: Books) -> None:
+    """The old code runs "migrate shop 0001" in the middle of a rollback to v1."""
     deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", "--rollback-to", "v1")
     books.delete("0002_total", "0003_remove_pages")

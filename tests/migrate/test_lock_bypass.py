@@ -116,7 +116,12 @@ def find_commands_that_skip_lock(books: Books, *arguments: str) -> list[set[str]
 def test_only_the_old_release_skips_the_lock_and_only_during_pre_deploy(
     books: Books,
 ) -> None:
-    """Both releases try both stages at each statement of a deployment and rollback."""
+    """Both releases try both stages at each statement of a deployment and rollback.
+
+    ``find_commands_that_skip_lock()`` runs ``migrate`` with the given arguments. Before
+    each change to the table, it starts the four commands in other processes, and
+    collects the set of those that finish without waiting for the lock.
+    """
     deploy_old_release(books, rows=1)
     token = UUIDField(default=uuid.uuid4, unique=True)
     books.add(migrations.AddField("Book", "token", token))
@@ -142,7 +147,12 @@ def test_only_the_old_release_skips_the_lock_and_only_during_pre_deploy(
 def test_old_release_waits_for_a_plain_migrate_after_a_failed_pre_deploy(
     books: Books,
 ) -> None:
-    """It mustn't assume that the interrupted ``--pre-deploy`` still holds the lock."""
+    """It mustn't assume that the interrupted ``--pre-deploy`` still holds the lock.
+
+    "SELECT COUNT" is sent while the tokens are being filled. At that point,
+    ``skips_lock()`` runs the old code's ``migrate --pre-deploy`` in another process,
+    and returns whether it finished without waiting.
+    """
     deploy_old_release(books, rows=1)
     token = UUIDField(default=uuid.uuid4, unique=True)
     books.add(migrations.AddField("Book", "token", token))
@@ -164,7 +174,11 @@ def test_old_release_waits_for_a_plain_migrate_after_a_failed_pre_deploy(
 
 
 def test_error_while_planning_without_the_lock_means_waiting(books: Books) -> None:
-    """The old release runs twice while the new one is filling the tokens."""
+    """The old release runs twice while the new one is filling the tokens.
+
+    ``skips_lock()`` runs its ``migrate --pre-deploy`` in another process, and returns
+    whether it finished without the lock. The preamble makes planning raise KeyError.
+    """
     deploy_old_release(books, rows=1)
     token = UUIDField(default=uuid.uuid4, unique=True)
     books.add(migrations.AddField("Book", "token", token))
@@ -186,7 +200,10 @@ def test_error_while_planning_without_the_lock_means_waiting(books: Books) -> No
 def test_live_release_skips_the_lock_in_each_cluster(
     books: Books, clusters: Clusters, tmp_path: Path
 ) -> None:
-    """The old release runs with a quorum while the new one is filling the tokens."""
+    """The old release runs with a quorum while the new one is filling the tokens.
+
+    Both of its processes must stop waiting for the lock and exit with status 0.
+    """
     books.delete("0001_initial")  # The clusters fixture wrote this.
     deploy_old_release(books, rows=1)
     token = UUIDField(default=uuid.uuid4, unique=True)
@@ -234,7 +251,11 @@ def postpone_backfill_of_place_with_7(books: Books, rows: int) -> None:
 def test_release_with_the_same_migrations_waits_for_the_job(
     books: Books, clusters: Clusters
 ) -> None:
-    """The job is a ``migrate`` process that holds the lock while it backfills."""
+    """The job is a ``migrate`` process that holds the lock while it backfills.
+
+    ``skips_lock()`` runs ``migrate --pre-deploy`` in another process with the same
+    files, and returns whether it finished without waiting.
+    """
     postpone_backfill_of_place_with_7(books, rows=450)
     start_slow_job(clusters)
 
@@ -249,6 +270,9 @@ def test_documented_pipeline_deploys_during_a_backfill(
 
     Each of the three jobs fills 100 rows before it stalls, and each rollout inserts a
     book.
+
+    At the start, 0002 has added ``place``, and its backfill (0003) and a removal (0004)
+    are postponed. The last ``migrate`` fills the remaining 150 rows.
     """
     postpone_backfill_of_place_with_7(books, rows=450)
     job = start_slow_job(clusters)
@@ -288,7 +312,11 @@ def test_documented_pipeline_deploys_during_a_backfill(
 def test_live_release_resumes_its_job_after_a_failed_deployment(
     books: Books, clusters: Clusters
 ) -> None:
-    """A backfill is stopped to deploy a release whose ``--pre-deploy`` fails."""
+    """A backfill is stopped to deploy a release whose ``--pre-deploy`` fails.
+
+    The live release's migrations are copied to the package "live" beforehand. Running
+    ``migrate`` with that copy fills the rest of the 450 rows.
+    """
     postpone_backfill_of_place_with_7(books, rows=450)
     job = start_slow_job(clusters)
     job.stop()

@@ -88,6 +88,7 @@ def test_interrupted_migration_resumes_without_a_journal(books: Books) -> None:
 
 
 def test_result_is_the_same_as_with_django(books: Books) -> None:
+    """The function appends "!" to each title, and only runs after the rollout."""
     deploy_unmarked_books(books, "a", "b", "c")
     books.add(
         migrations.RunPython(mark_titles_in_batches),
@@ -104,6 +105,7 @@ def test_result_is_the_same_as_with_django(books: Books) -> None:
 
 
 def test_only_the_migrated_database_changes(books: Books) -> None:
+    """The function appends "!" to each title in the database that's being migrated."""
     deploy_unmarked_books(books, "a", "b", "c")
     books.add(
         migrations.RunPython(mark_titles_in_batches),
@@ -165,7 +167,11 @@ def create_emma_with_commit_hook(apps: Any, schema_editor: Any) -> None:
 
 
 def test_atomic_squash_can_run_batches_on_a_table_that_it_creates(books: Books) -> None:
-    """``squashmigrations`` doesn't keep ``atomic = False``."""
+    """``squashmigrations`` doesn't keep ``atomic = False``.
+
+    0002 inserts "Emma" and registers an ``on_commit()`` hook that appends to
+    ``committed_titles``. 0003 appends "!" to the title. Both work in one transaction.
+    """
     books.deploy(is_marked=models.BooleanField(default=False))
     books.add(
         migrations.RunPython(create_emma_with_commit_hook), stage=Stage.PRE_DEPLOY
@@ -188,6 +194,7 @@ def test_atomic_squash_can_run_batches_on_a_table_that_it_creates(books: Books) 
 
 
 def test_rehearsal_passes(books: Books) -> None:
+    """The functions add and remove a "!", but the real titles are left alone."""
     deploy_unmarked_books(books, "a", "b", "c")
     books.add(
         migrations.RunPython(mark_titles_in_batches, unmark_titles_in_batches),
@@ -215,6 +222,7 @@ def test_rehearsal_finds_an_unfinished_row(books: Books) -> None:
 
 
 def test_progress_is_shown(books: Books) -> None:
+    """Each batch has a single row, and progress is printed without any delay."""
     deploy_unmarked_books(books, "a", "b", "c")
     books.add(
         migrations.RunPython(mark_titles_in_batches),

@@ -134,6 +134,7 @@ def fail_after_commit(apps: Any, schema_editor: Any) -> None:
 
 @only_transactional_ddl
 def test_failure_after_the_commit_is_not_called_a_rollback(books: Books) -> None:
+    """The function's ``on_commit()`` hook fails, once the migration is recorded."""
     books.deploy()
     books.add(migrations.RunPython(fail_after_commit), name="notify")
 
@@ -181,7 +182,10 @@ def test_migration_on_mysql_is_partially_applied_and_resumes(books: Books) -> No
 
 @only_postgresql
 def test_nulls_that_were_already_replaced_are_mentioned(books: Books) -> None:
-    """The NULLs are replaced in batches, and then the migration itself fails."""
+    """The NULLs are replaced in batches, and then the migration itself fails.
+
+    It fails because ``stars`` was already added by hand.
+    """
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="Emma", pages=None)
     books.insert(title="Emma", pages=None)

@@ -47,7 +47,12 @@ def test_status_names_the_same_command_as_the_first_stage(
     deployment: list[str],
     get_target: Callable[[], list[str]],
 ) -> None:
-    """Both name the rollback's second command, and running that finishes it."""
+    """Both name the rollback's second command, and running that finishes it.
+
+    ``get_target()`` returns "shop 0001" or "--rollback-to" and the old release.
+    ``read_next_command()`` picks the arguments of the advised ``migrate`` out of a
+    text. At the end, ``--status`` treats the migrations as not yet deployed.
+    """
     books.deploy(pages=IntegerField(default=0))
     books.insert(title="a", pages=1)
     for operation in operations:
@@ -69,6 +74,10 @@ def test_status_names_the_same_command_as_the_first_stage(
 
 
 def test_only_the_new_release_cancels_the_rollback(books: Books) -> None:
+    """After the first command of a faked rollback, each release runs ``migrate``.
+
+    ``--status`` keeps advising the second command until the code with 0002 deploys.
+    """
     books.deploy()
     books.add(
         migrations.AddField("book", "total", IntegerField(null=True)), name="total"
@@ -105,7 +114,11 @@ def deploy_removal_of_pages_and_sql_whose_reverse_fails(books: Books) -> None:
 def test_status_says_to_repeat_a_failed_first_stage(
     books: Books, get_target: Callable[[], list[str]]
 ) -> None:
-    """Follow the advice twice: it repeats the first stage, then runs the second."""
+    """Follow the advice twice: it repeats the first stage, then runs the second.
+
+    The first stage fails because the reverse of 0003 reads the table "missing". The
+    book's ``pages`` was dropped by 0002, and comes back with its default of 0.
+    """
     deploy_removal_of_pages_and_sql_whose_reverse_fails(books)
     with pytest.raises(CommandError, match="missing"):
         migrate("--pre-deploy", *get_target())
@@ -126,6 +139,10 @@ def test_status_says_to_repeat_a_failed_first_stage(
 def test_deploying_again_cancels_a_rollback_whose_first_stage_failed(
     books: Books, get_target: Callable[[], list[str]]
 ) -> None:
+    """The rollback to 0001 fails because the reverse of 0003 reads "missing".
+
+    Running both stages forwards then leaves nothing for ``--status`` to advise.
+    """
     deploy_removal_of_pages_and_sql_whose_reverse_fails(books)
 
     with pytest.raises(CommandError, match="missing"):
@@ -141,6 +158,10 @@ def test_deploying_again_cancels_a_rollback_whose_first_stage_failed(
 def test_release_without_the_files_does_not_finish_the_first_stage(
     books: Books,
 ) -> None:
+    """The rollback's first command fails, and is repeated from the old code.
+
+    That code can't reverse 0002 and 0003, so ``--status`` still advises the command.
+    """
     deploy_removal_of_pages_and_sql_whose_reverse_fails(books)
     with pytest.raises(CommandError, match="missing"):
         migrate("--pre-deploy", "--rollback-to", old_release())

@@ -48,6 +48,12 @@ def migrate_and_fail(*arguments: str) -> str:
 def test_lost_receiver_is_named_and_can_be_connected_again(
     books: Books, arguments: list[str]
 ) -> None:
+    """0002 connects a ``post_migrate`` receiver that sets every title to "done".
+
+    0003 then fails on a missing table, and ``migrate_and_fail()`` disconnects the
+    receiver, as exiting would. The rerun doesn't repeat 0002, so the title stays "a"
+    until a new migration connects the receiver again.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(migrations.RunPython(connect_post_migrate_receiver), name="connect")
@@ -75,7 +81,12 @@ def test_lost_receiver_is_named_and_can_be_connected_again(
 def test_receiver_of_the_failed_migration_is_lost_only_if_that_is_resumed(
     books: Books,
 ) -> None:
-    """MySQL resumes after ``RunPython``. The other databases run it again."""
+    """MySQL resumes after ``RunPython``. The other databases run it again.
+
+    The function connects a ``post_migrate`` receiver that sets the title to "done", and
+    ``migrate_and_fail()`` disconnects it, as exiting would. On MySQL, the error names
+    the receiver and the title stays "a". Elsewhere, it isn't named, and it runs.
+    """
     books.deploy()
     books.insert(title="a")
     pages = migrations.AddField("Book", "pages", IntegerField(null=True))
@@ -98,6 +109,10 @@ def test_receiver_of_the_failed_migration_is_lost_only_if_that_is_resumed(
 
 
 def test_interruption_names_the_lost_receiver(books: Books) -> None:
+    """0002 connects the receiver ``set_titles_to_done``, and Ctrl-C stops 0003.
+
+    A rerun wouldn't repeat 0002, so a note on the exception names the receiver.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(migrations.RunPython(connect_post_migrate_receiver), name="connect")

@@ -112,6 +112,11 @@ def test_rollback_of_one_app_restores_a_required_key_as_null_with_a_warning(
 def test_second_command_fills_the_key_only_if_it_has_a_default(
     books: Books, field: Any, shelf_id: int | None, warns: bool
 ) -> None:
+    """``Book.shelf`` is a required foreign key that's dropped and then rolled back.
+
+    The book was on shelf 1. It gets the default shelf if there is one. Otherwise, it
+    stays NULL, and the command warns that it couldn't restore NOT NULL.
+    """
     deploy_book_on_shelf_1(books, field)
     books.add(migrations.RemoveField("Book", "shelf"))
     roll_out()
@@ -125,6 +130,10 @@ def test_second_command_fills_the_key_only_if_it_has_a_default(
 
 @pytest.mark.parametrize("stage", [Stage.POST_DEPLOY, Stage.PRE_DEPLOY])
 def test_no_warning_if_reverse_sql_fills_the_key(books: Books, stage: Stage) -> None:
+    """The rollback restores the dropped key empty, but then sets it to shelf 1.
+
+    There's no book left for a warning about empty foreign keys to find.
+    """
     deploy_book_on_shelf_1(books, link_to("Shelf"))
     books.add(
         migrations.RunSQL("", reverse_sql="UPDATE shop_book SET shelf_id = 1"),
@@ -140,6 +149,10 @@ def test_no_warning_if_reverse_sql_fills_the_key(books: Books, stage: Stage) -> 
 
 
 def test_warning_if_reverse_sql_does_not_fill_the_key(books: Books) -> None:
+    """The rollback restores the required key as NULL, and the SQL leaves it so.
+
+    The warning includes a query, which finds that book.
+    """
     deploy_book_on_shelf_1(books, link_to("Shelf"))
     books.add(
         migrations.RunSQL("", reverse_sql="UPDATE shop_book SET title = 'a'"),
@@ -167,6 +180,10 @@ def test_warning_if_reverse_sql_does_not_fill_the_key(books: Books) -> None:
 def test_no_warning_if_the_old_release_finds_no_empty_key(
     books: Books, field: Any, has_rows: bool
 ) -> None:
+    """``field`` is ``Book.shelf``, which is dropped and restored by the rollback.
+
+    The warning is only for required foreign keys that come back as NULL in some row.
+    """
     deploy_book_on_shelf_1(books, field, has_rows=has_rows)
     books.add(migrations.RemoveField("Book", "shelf"))
     roll_out()
@@ -206,6 +223,7 @@ class RouterWithoutBook:
 def test_no_warning_about_a_table_in_another_database(
     books: Books, settings: Any
 ) -> None:
+    """The router keeps ``shop_book`` out of this database, so it can't be queried."""
     settings.DATABASE_ROUTERS = [RouterWithoutBook()]
     deploy_book_on_shelf_1(books, link_to("Shelf"), has_rows=False)
     books.add(migrations.RemoveField("Book", "shelf"))
@@ -250,6 +268,10 @@ def test_no_warning_about_a_table_in_another_database(
 def test_orphans_fail_the_rollback_of_a_key_that_lost_its_constraint(
     books: Books, operations: list[Any]
 ) -> None:
+    """The new release drops the key's constraint, and the book's shelf is deleted.
+
+    The second command can't restore the constraint until the book's key is cleared.
+    """
     deploy_book_on_shelf_1(books, link_to("Shelf", null=True, db_column="shelf_id"))
     before = schema()
     books.add(*operations)

@@ -206,7 +206,12 @@ def follow_advice(books: Books, live_release: str, checked_out: str) -> None:
 def test_advice_finishes_a_deployment(
     books: Books, settings: Any, state: State, checked_out: str
 ) -> None:
-    """Stop at each point of a deployment, and do what ``--status`` says from there."""
+    """Stop at each point of a deployment, and do what ``--status`` says from there.
+
+    ``state.reach()`` runs the commands that lead to that point, such as a failed
+    ``--pre-deploy``. ``follow_advice()`` reads the status with the ``checked_out`` code
+    and runs what it says, checking that a write by the live release survives.
+    """
     deploy_v1_and_check_out_new_release(books, settings)
     state.reach(books, state.target)
 
@@ -222,7 +227,12 @@ def test_advice_finishes_a_deployment(
 def test_advice_finishes_a_rollback(
     books: Books, settings: Any, state: State, checked_out: str
 ) -> None:
-    """Stop at each point of a rollback, and do what ``--status`` says from there."""
+    """Stop at each point of a rollback, and do what ``--status`` says from there.
+
+    ``state.reach()`` deploys 0002 to 0006, or some of them, and rolls back as far as
+    that point. ``follow_advice()`` reads the status with the ``checked_out`` code and
+    runs what it says, checking that a write by the live release survives.
+    """
     deploy_v1_and_check_out_new_release(books, settings)
     state.reach(books, state.target)
 
@@ -238,7 +248,12 @@ def test_advice_finishes_a_rollback(
 def test_advice_loses_nothing_with_the_code_of_the_old_release(
     books: Books, settings: Any, state: State
 ) -> None:
-    """A command meant for the new release is run from the old one by mistake."""
+    """A command meant for the new release is run from the old one by mistake.
+
+    ``state.reach()`` stops at some point of a deployment or rollback, and ``advice`` is
+    what ``--status`` suggests there. Whether or not the old code refuses it, the
+    applied migrations and the only book's values stay the same.
+    """
     deploy_v1_and_check_out_new_release(books, settings)
     state.reach(books, state.target)
     advice = read_advice(books, "new")
@@ -253,6 +268,7 @@ def test_advice_loses_nothing_with_the_code_of_the_old_release(
 
 
 def test_pending_migrations_are_counted(books: Books, settings: Any) -> None:
+    """0002 to 0006 are pending, and the commands that ``--status`` gives apply them."""
     deploy_v1_and_check_out_new_release(books, settings)
 
     text = read_status()["next"]
@@ -269,6 +285,7 @@ def test_pending_migrations_are_counted(books: Books, settings: Any) -> None:
 def test_journal_is_shown_if_a_dependency_is_missing(
     books: Books, settings: Any
 ) -> None:
+    """0002 to 0006 are deployed, and then a file that 0004 depends on is deleted."""
     deploy_v1_and_check_out_new_release(books, settings)
     roll_out()
     books.delete("0003_step")
@@ -343,6 +360,7 @@ def test_deployment_is_unfinished_until_migrate_succeeds(books: Books) -> None:
     ],
 )
 def test_broken_file_does_not_hide_the_status(books: Books, source: str) -> None:
+    """``source`` is the whole migration file, which fails to load in its own way."""
     books.deploy()
     books.project.write("shop", "0002_step", source)
 

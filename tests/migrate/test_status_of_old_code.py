@@ -33,6 +33,7 @@ def test_old_code_is_told_which_migrations_it_does_not_have(books: Books) -> Non
 
 
 def test_later_deployment_of_a_new_app_does_not_hide_the_removal(books: Books) -> None:
+    """The code has neither the removal nor "press", which was deployed after it."""
     books.deploy(pages=models.IntegerField(null=True))
     books.add(migrations.RemoveField("Book", "pages"), name="pages")
     roll_out()
@@ -74,6 +75,7 @@ def test_old_code_is_up_to_date_after_a_rollback(books: Books) -> None:
 
 
 def test_removed_package_is_not_missed(books: Books) -> None:
+    """ "press" was deployed, but its migrations have since been switched off."""
     books.deploy()
     books.project.add("press", "0001_post", [CREATE_POST])
     roll_out()
@@ -96,6 +98,7 @@ def test_files_that_a_squash_replaces_are_not_missed(books: Books) -> None:
 
 
 def test_files_that_a_squash_used_to_replace_are_not_missed(books: Books) -> None:
+    """The squashed files are deleted, and the squash loses its ``replaces``."""
     books.deploy()
     books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
     roll_out()

@@ -132,7 +132,11 @@ HISTORIES: dict[str, list[list[Any]]] = {
 def test_unapplying_leaves_the_same_schema_and_rows_as_django(
     books: Books, history: str
 ) -> None:
-    """Each history is a list of migrations that add a field "n" and change it."""
+    """Each history is a list of migrations that add a field "n" and change it.
+
+    The first of them is 0002_target. Both databases apply them all and get a row, and
+    then go back to that target: "other" with Django, and "default" with Syzygy.
+    """
     target_operations, *later_migrations = HISTORIES[history]
     books.deploy()
     books.add(*target_operations, name="target")
@@ -192,6 +196,7 @@ def test_rollback_drops_the_journal_that_it_has_created(books: Books) -> None:
 
 
 def test_constraint_that_rows_violate_is_tried_once(books: Books) -> None:
+    """The rollback can't restore UNIQUE, because both books have ``n=1``."""
     books.deploy(n=models.IntegerField(unique=True))
     books.insert(title="a", n=1)
     books.add(migrations.AlterField("book", "n", models.IntegerField()))
@@ -286,6 +291,7 @@ def test_new_release_can_insert_between_two_unapplied_migrations(
 
 @only_servers
 def test_column_is_not_made_required_just_before_it_is_dropped(books: Books) -> None:
+    """Reversing 0003 would set NOT NULL, but reversing 0002 drops the column anyway."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("book", "n", models.IntegerField(default=5)))

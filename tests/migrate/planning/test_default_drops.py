@@ -39,6 +39,11 @@ FIELDS_WITH_DEFAULTS: dict[str, models.Field] = {
 def test_one_instant_statement_drops_the_defaults(
     books: Books, settings: Any, names: list[str]
 ) -> None:
+    """Each field gets its own migration, and a temporary default before the rollout.
+
+    "all" adds eleven fields of various types, and "relation" adds only a foreign key.
+    The plan after the rollout has one step with SQL, and that has one statement.
+    """
     books.deploy()
     books.insert(title="a")
     for name in names:
@@ -79,6 +84,8 @@ def test_killed_command_completes_the_drop(books: Books) -> None:
 def test_default_stays_if_a_router_excludes_the_table(
     books: Books, settings: Any
 ) -> None:
+    """The router is installed after ``--pre-deploy`` has added a temporary default."""
+
     class Router:
         def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
             return app_label != "shop"

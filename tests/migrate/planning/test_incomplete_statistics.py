@@ -98,7 +98,11 @@ def test_truncated_query_gets_a_warning_if_it_may_hide_a_use(
     send_query: Callable[[Any], None],
     warning_count: int,
 ) -> None:
-    """With so many columns, each query is too long for MySQL's 1,024-byte digest."""
+    """With so many columns, each query is too long for MySQL's 1,024-byte digest.
+
+    The old release sends the query after ``--pre-deploy``. If the part that's cut off
+    could use what's about to be dropped, ``migrate --wait`` warns that it can't tell.
+    """
     products = pre_deploy_with_50_column_product(project, operation)
     send_query(products)
 
@@ -118,6 +122,10 @@ def test_long_query_that_fits_is_no_reason_to_warn(project: Project) -> None:
 
 
 def test_full_table_of_digests_is_named_in_the_same_warning(project: Project) -> None:
+    """The server keeps only 300 digests, so it can't record any further queries.
+
+    One query is also truncated. A single warning gives the advice for both problems.
+    """
     products = pre_deploy_with_50_column_product(project, REMOVE_BRAND_NOTE)
     select_products_with_brands(products)
     for number in range(DIGEST_TABLE_SIZE):
@@ -137,6 +145,10 @@ def test_full_table_of_digests_is_named_in_the_same_warning(project: Project) ->
 def test_with_longer_digests_the_wait_sees_the_column(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """With 4,096 bytes, the digest of the long query includes ``shop_brand.note``.
+
+    The old release repeats that query whenever ``migrate`` sleeps.
+    """
     variables = ["max-digest-length", "performance-schema-max-digest-length"]
     with own_server(*(f"--{name}=4096" for name in variables)):
         products = pre_deploy_with_50_column_product(project, REMOVE_BRAND_NOTE)

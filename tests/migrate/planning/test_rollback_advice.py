@@ -75,6 +75,10 @@ def test_refusal_names_every_migration_of_a_reverted_feature(books: Books) -> No
 
 
 def test_refusal_names_both_older_and_unrecorded_migrations(books: Books) -> None:
+    """v2 went out without the applied 0002, and plain Django then applied 0003.
+
+    Rolling back to v2 would unapply both, although neither was deployed after it.
+    """
     books.deploy()
     books.add(
         migrations.AddField("Book", "pages", models.IntegerField(null=True)),
@@ -98,6 +102,7 @@ def test_refusal_names_both_older_and_unrecorded_migrations(books: Books) -> Non
 
 
 def test_pending_post_deploy_job_drops_the_restored_column_again(books: Books) -> None:
+    """A late ``migrate`` from the new release undoes the rollback's first command."""
     with override_settings(MIGRATION_RELEASE="v1"):
         books.deploy(pages=models.IntegerField(null=True))
     books.add(migrations.RemoveField("Book", "pages"))
@@ -111,6 +116,10 @@ def test_pending_post_deploy_job_drops_the_restored_column_again(books: Books) -
 
 
 def test_revert_that_was_never_deployed_is_named_by_fingerprint(books: Books) -> None:
+    """v3 reverts 0002 but has never migrated, so the database doesn't know its label.
+
+    Its fingerprint is the first release's, which is on record.
+    """
     books.deploy()
     books.add(
         migrations.AddField("Book", "pages", models.IntegerField(null=True)),

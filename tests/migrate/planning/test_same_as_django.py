@@ -87,6 +87,7 @@ def make_random_reference() -> str:
 def test_later_database_default_leaves_existing_rows_alone(
     books: Books, first_step: list[str]
 ) -> None:
+    """If 0004's default took effect early, 0003 would find no NULL to make "legacy"."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "plan", char(null=True)))
@@ -101,6 +102,7 @@ def test_later_database_default_leaves_existing_rows_alone(
 
 
 def test_field_is_not_confused_with_a_later_one_of_its_name(books: Books) -> None:
+    """The first ``a`` becomes ``b``, so removing the second ``a`` mustn't affect it."""
     books.deploy(a=char(5))
     books.insert(title="a", a="x")
     books.add(migrations.AlterField("Book", "a", char(200, unique=True)))
@@ -128,6 +130,8 @@ def test_plain_migrate_fills_nulls_although_they_are_allowed_again(
 
 
 def test_loaded_migrations_are_not_modified(books: Books) -> None:
+    """Written back out as source, the migrations are the same after both stages."""
+
     def serialize_migrations() -> list[str]:
         on_disk = MigrationLoader(None).disk_migrations.values()
         return [
@@ -220,6 +224,10 @@ def deploy_book_on_a_shelf(books: Books, title: str, on_delete: Any) -> None:
 def test_data_migration_does_not_cascade_along_a_field_whose_removal_it_overtakes(
     books: Books,
 ) -> None:
+    """The function deletes every shelf while the book's key to one still exists.
+
+    In Django's order, the key would be gone by then, so the book must survive.
+    """
     deploy_book_on_a_shelf(books, title="a", on_delete=CASCADE)
     books.add(migrations.RemoveField("Book", "shelf"))
     books.add(migrations.RunPython(delete_all_shelves, migrations.RunPython.noop))
@@ -235,6 +243,7 @@ def test_data_migration_does_not_cascade_along_a_field_whose_removal_it_overtake
 def test_database_does_not_cascade_along_a_removed_field(
     books: Books,
 ) -> None:
+    """The key's removal is postponed, but deleting the shelf must spare its book."""
     deploy_book_on_a_shelf(books, title="a", on_delete=vars(models)["DB_CASCADE"])
     books.add(migrations.RemoveField("Book", "shelf"))
 
@@ -247,6 +256,7 @@ def test_database_does_not_cascade_along_a_removed_field(
 def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(
     books: Books,
 ) -> None:
+    """0003 creates a book while 0002 is postponed, but must use 0002's default."""
     books.deploy(code=char(null=True, default="old"))
     books.add(
         migrations.AlterField(
@@ -265,6 +275,7 @@ def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(
 def test_data_migration_does_not_overtake_a_database_default_for_nulls(
     books: Books,
 ) -> None:
+    """0002 turns NULL into "trial". If 0003 ran first, it would become "legacy"."""
     books.deploy(plan=char(null=True))
     books.insert(title="a", plan=None)
     books.add(
@@ -346,6 +357,10 @@ def test_plain_migrate_does_not_skip_a_constraint(
 def test_constraint_is_not_skipped_across_a_data_migration(
     books: Books, add_constraint: Any, remove_constraint: Any
 ) -> None:
+    """The function creates a book while the constraint is meant to be in force.
+
+    ``--pre-deploy`` can't add it yet or skip it, so it refuses and applies nothing.
+    """
     books.deploy(n=IntegerField())
     books.add(add_constraint, name="add")
     books.add(migrations.RunPython(create_book, migrations.RunPython.noop))
@@ -398,6 +413,10 @@ def test_field_is_renamed_in_python_and_then_removed(
 def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(
     books: Books,
 ) -> None:
+    """0003 renames ``n`` to ``size`` in Python only, behind a postponed backfill.
+
+    0004 uses the new name. The backfill must still run first, so the row gets 7, not 3.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     books.add(Backfill("Book", "n", 7), atomic=False)
@@ -434,6 +453,7 @@ def test_data_migration_does_not_overtake_a_rounding(books: Books) -> None:
 def test_data_migration_does_not_overtake_a_changed_database_default(
     books: Books,
 ) -> None:
+    """0003 creates a book, which would get 1 instead of 2 if it ran before 0002."""
     books.deploy(n=IntegerField(null=True, db_default=1))
     books.add(
         migrations.AlterField("Book", "n", IntegerField(null=True, db_default=2)),
@@ -467,6 +487,7 @@ def test_nullable_text_loses_its_temporary_default(books: Books, kind: Any) -> N
     ],
 )
 def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> None:
+    """Relaxing ``code`` copies the table on SQLite. The index or view must survive."""
     books.deploy(code=char())
     books.insert(title="a", code="x")
     books.execute_in_both(sql)
@@ -533,6 +554,7 @@ def test_field_sizes_may_be_strings(
 def test_null_of_a_many_to_many_field_has_no_effect(
     books: Books, *, is_deployed: bool
 ) -> None:
+    """Changing ``null`` back and forth gives no warning, and nothing is postponed."""
     books.deploy()
     nullable: Any = models.ManyToManyField("shop.Book", null=True)
     books.add(migrations.AddField("Book", "links", nullable))

@@ -26,6 +26,7 @@ CREATE_INK_MODEL = migrations.CreateModel(
 
 
 def test_targets_in_both_directions_are_refused(books: Books) -> None:
+    """The first target unapplies all of "shop", and the second applies "press"."""
     books.deploy(code=char())
     books.insert(title="a", code="abc")
     books.project.add("press", "0001_step", [CREATE_INK_MODEL])
@@ -138,6 +139,7 @@ def test_rollback_relaxes_the_column_of_a_pending_removal(books: Books) -> None:
 
 
 def test_migration_that_another_process_has_applied_is_not_faked(books: Books) -> None:
+    """Another process records 0003 just as ``--fake`` is about to record 0002."""
     books.deploy(code=char())
     books.insert(title="a", code="abc")
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))

@@ -70,6 +70,10 @@ def test_plan_says_that_sql_with_a_value_of_the_new_type_may_differ(
 def test_index_is_built_online_only_in_a_later_file(
     books: Books, settings: Any
 ) -> None:
+    """``books.correct()`` leaves only the extension in 0002, and 0003 adds the field.
+
+    In a single file, the index would need a long lock, which the limit of 0 refuses.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()

@@ -49,6 +49,10 @@ def deploy_two_books_and_refuse_long_locks(books: Books, settings: Any) -> None:
 def test_long_lock_is_refused_before_anything_is_applied(
     books: Books, settings: Any
 ) -> None:
+    """0003 validates a new constraint while it locks a table that counts as large.
+
+    The harmless 0002 isn't applied either, until ``--allow-long-locks`` is passed.
+    """
     deploy_two_books_and_refuse_long_locks(books, settings)
     books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     books.add(post_deploy_operation_with_long_lock(), name="lock", atomic=False)
@@ -75,6 +79,11 @@ def test_long_lock_is_refused_before_anything_is_applied(
 def test_long_lock_is_accepted_by_the_limit_or_by_the_migration(
     books: Books, settings: Any, limit: int | None, allow_long_locks: bool
 ) -> None:
+    """The migration validates a constraint under a lock, on a table with two rows.
+
+    It runs with a single warning if there's no limit, if the limit is high enough, or
+    if the migration allows it.
+    """
     deploy_two_books_and_refuse_long_locks(books, settings)
     settings.MIGRATION_LONG_LOCK_LIMIT = limit
     books.add(
@@ -88,6 +97,10 @@ def test_long_lock_is_accepted_by_the_limit_or_by_the_migration(
 
 @only_servers
 def test_pre_deploy_warns_of_a_postponed_long_lock(books: Books, settings: Any) -> None:
+    """0003 will validate a constraint under a lock that ``migrate`` would refuse.
+
+    ``--pre-deploy`` and its plan both warn about that, but 0002 is still applied.
+    """
     deploy_two_books_and_refuse_long_locks(books, settings)
     books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     books.add(post_deploy_operation_with_long_lock(), name="lock", atomic=False)
@@ -113,6 +126,7 @@ def test_sqlite_gets_no_warning_about_long_locks(books: Books, settings: Any) ->
 def test_lock_of_another_table_is_long_while_its_transaction_scans(
     books: Books, settings: Any
 ) -> None:
+    """Adding a column locks ``shop_shelf`` until the DELETE on the large table ends."""
     deploy_two_books_and_refuse_long_locks(books, settings)
     books.add(migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
     migrate()
@@ -220,6 +234,10 @@ def test_index_on_an_expression_gets_statistics(books: Books, settings: Any) -> 
 
 @only_postgresql
 def test_long_lock_is_found_in_any_spelling(books: Books, settings: Any) -> None:
+    """Each list in turn becomes 0002, and locks the large table during a slow step.
+
+    The plan must mark one of its steps as refused.
+    """
     deploy_two_books_and_refuse_long_locks(books, settings)
     add_column = "ALTER TABLE shop_book ADD stock integer"
     operation_lists: list[list[Any]] = [

@@ -127,6 +127,11 @@ def as_read_only_user(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_user_who_may_only_read_gets_the_same_answers(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A user with only SELECT gets the same plan, and can run ``--check``.
+
+    The plan adds a field, and renames ``code`` by copying it to a new column. After
+    ``--pre-deploy``, only the check for the second stage finds work and exits.
+    """
     books.deploy(code=char())
     books.insert(title="a", code="x")
     books.count_as_large()
@@ -195,6 +200,10 @@ def insert_book_and_return_1() -> int:
 
 
 def test_default_that_writes_is_not_run_by_the_plan(books: Books) -> None:
+    """The default is a function that inserts a book, and no plan may add that row.
+
+    The plan still goes on to later steps, and marks 0003 as destructive.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(
@@ -277,6 +286,7 @@ def test_long_lock_is_named_with_its_reason_by_all_commands(books: Books) -> Non
 
 @only_postgresql
 def test_lock_that_is_held_while_code_runs_is_a_long_lock(books: Books) -> None:
+    """``AddField`` locks the table until the transaction ends, after ``RunPython``."""
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
@@ -289,6 +299,7 @@ def test_lock_that_is_held_while_code_runs_is_a_long_lock(books: Books) -> None:
 
 
 def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:
+    """Existing books get different tokens. One that the old release adds keeps NULL."""
     books.deploy()
     books.insert(title="a")
     books.insert(title="b")
@@ -330,6 +341,10 @@ def test_read_only_session_gets_a_plan_that_assumes_the_worst(books: Books) -> N
 def test_steps_are_printed_logged_and_signalled(
     books: Books, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The only step after the rollout removes the temporary default from ``stock``.
+
+    It sends ``pre_step`` and ``post_step`` once each, and logs one record.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "stock", IntegerField(default=1)))

@@ -90,6 +90,7 @@ def test_strings_and_comments_make_no_long_lock(
 def test_strings_and_comments_of_mysql_make_no_long_lock(
     books: Books, settings: Any
 ) -> None:
+    """The comment and the quoted "; #" mustn't make the new column look like a lock."""
     deploy_two_books_and_refuse_long_locks(books, settings)
     sql = "# It's new.\nALTER TABLE shop_book ADD x char(9) DEFAULT 'it\\'s; #1'"
     books.add(migrations.RunSQL([sql]))
@@ -113,6 +114,7 @@ def test_strings_and_comments_of_mysql_make_no_long_lock(
 def test_long_lock_is_found_anywhere_in_a_script(
     books: Books, settings: Any, sql: str
 ) -> None:
+    """Each script scans or rewrites the large table under a lock, so it's refused."""
     deploy_two_books_and_refuse_long_locks(books, settings)
     books.add(migrations.RunSQL(sql))
 
@@ -141,6 +143,11 @@ def test_long_lock_is_found_anywhere_in_a_script(
 def test_check_migrations_warns_of_the_long_lock_that_migrate_refuses(
     books: Books, settings: Any, sql: str
 ) -> None:
+    """Each statement scans or rewrites a large table while it's locked.
+
+    ``migrate`` refuses that, except on MariaDB 11.2 and later, which copy the table
+    online. ``check_migrations --all`` warns on every server.
+    """
     deploy_two_books_and_refuse_long_locks(books, settings)
     books.add(migrations.RunSQL(sql, ""))
 
@@ -174,6 +181,10 @@ def test_check_migrations_warns_of_the_long_lock_that_migrate_refuses(
 def test_statement_after_with_is_destructive_if_it_deletes(
     books: Books, statement: str, deletes_rows: bool
 ) -> None:
+    """Both stages' plans call the SQL destructive only if it really deletes book 2.
+
+    ``read_document()`` and ``read_plan()`` return the JSON plan and its steps.
+    """
     if is_mariadb():
         pytest.skip("MariaDB has WITH only for SELECT.")
     sql = f"WITH last_book AS (SELECT 2 AS id) {statement}"
@@ -216,6 +227,10 @@ def test_statement_after_with_is_destructive_if_it_deletes(
 def test_statement_that_contains_delete_is_destructive_if_it_deletes(
     books: Books, sql: str, deletes_rows: bool
 ) -> None:
+    """Both stages' plans call the SQL destructive only if it really deletes a book.
+
+    ``read_document()`` and ``read_plan()`` return the JSON plan and its steps.
+    """
     if "MERGE" in sql and connection.get_database_version() < (15,):
         pytest.skip("MERGE needs PostgreSQL 15.")
     books.deploy()
