@@ -104,6 +104,7 @@ def test_repeated_rollback_never_goes_further(books: Books) -> None:
 def test_rollback_to_an_earlier_release_ends_all_later_deployments(
     books: Books,
 ) -> None:
+    """``old_release(1)`` names the release that was live before deployment 1."""
     books.deploy(code=char())
     books.insert(title="a", code="12")
     books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
@@ -245,6 +246,7 @@ def test_rollback_restores_not_null_even_if_no_migration_was_applied(
 
 @pytest.mark.parametrize("option", ["--fake", "--fake-initial"])
 def test_rollback_drops_nothing_that_was_faked(books: Books, option: str) -> None:
+    """The table and its row predate the migration, so unapplying it must keep them."""
     books.deploy()
     execute("CREATE TABLE press_post (id integer PRIMARY KEY)")
     execute("INSERT INTO press_post VALUES (1)")

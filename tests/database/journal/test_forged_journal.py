@@ -176,7 +176,12 @@ def assert_commands_refuse_until_row_is_deleted() -> None:
 def test_forged_entry_drops_nothing(
     books_with_manual_objects: Books, kind: EntryKind
 ) -> None:
-    """Forge an entry of this kind for every column, index, constraint and trigger."""
+    """For each column, index, constraint and trigger of Book, including some made by
+    hand, insert a journal row that claims it as Syzygy's temporary change.
+
+    ``migrate_as_advised()`` runs ``migrate``, and any SQL that its errors suggest,
+    until it succeeds. Every object and the one book, titled "a", must survive.
+    """
     before = read_schema_and_triggers()
 
     for status, arguments in product(["done", "intended"], [["--pre-deploy"], []]):
@@ -206,7 +211,11 @@ def test_forged_entry_drops_nothing(
 def test_entry_that_the_catalog_contradicts_is_refused(
     books_with_manual_objects: Books, kind: EntryKind, name: str, reason: str
 ) -> None:
-    """The entry claims that a constraint was dropped, but the table still has it."""
+    """The entry claims that a constraint was dropped, but the table still has it.
+
+    Book has a check named "positive", a many-to-many field "related", a foreign key
+    "sequel" and a required, unique "isbn". ``forge_entry()`` inserts the journal row.
+    """
     forge_entry(kind, name)
     books_with_manual_objects.add(
         migrations.AddField("Book", "size", models.IntegerField(null=True))
@@ -223,6 +232,9 @@ def test_entry_that_the_catalog_contradicts_is_refused(
 def test_entry_for_a_missing_column_is_refused(
     books_with_manual_objects: Books,
 ) -> None:
+    """A forged journal row claims that Syzygy made "title" nullable, but the column has
+    been renamed by hand. The pending migration must not be applied.
+    """
     execute("ALTER TABLE shop_book RENAME COLUMN title TO name")
     forge_entry(EntryKind.DROPPED_NOT_NULL, "title")
     books_with_manual_objects.add(
@@ -240,7 +252,11 @@ def test_entry_for_a_missing_column_is_refused(
 def test_change_that_was_only_intended_is_still_made(
     books_with_manual_objects: Books,
 ) -> None:
-    """An "intended" entry doesn't prove that NOT NULL has been dropped yet."""
+    """An "intended" entry doesn't prove that NOT NULL has been dropped yet.
+
+    Book's title starts out required, and the forged journal row belongs to the pending
+    migration. The test passes if a book without a title can be inserted.
+    """
     books_with_manual_objects.add(
         migrations.AlterField("Book", "title", char(null=True)),
         name="title",
@@ -266,7 +282,10 @@ def test_change_that_was_only_intended_is_still_made(
 def test_recorded_type_that_syzygy_would_never_choose_is_ignored(
     field: Any, recorded_type: str
 ) -> None:
-    """Syzygy never narrows a column or widens a primary key, so the field is kept."""
+    """``build_type()`` returns a field of the type that the journal says a column was
+    widened to. Syzygy never narrows a column or widens a primary key, so these records
+    must be false, and it returns the declared field instead.
+    """
     assert build_type(field, {"type": recorded_type}) is field
 
 
@@ -342,7 +361,12 @@ def test_malformed_entry_is_refused(
     name: str,
     columns: Mapping[str, Any],
 ) -> None:
-    """Each command fails with "malformed-journal" until the suggested SQL is run."""
+    """Insert a journal row of this ``kind`` about the column or object ``name``, with
+    ``columns`` overriding its other values. The ID says what's wrong with it.
+
+    ``migrate`` and ``backfill`` must fail with "malformed-journal". After the SQL that
+    the error suggests, ``migrate`` succeeds and the schema is unchanged.
+    """
     forge_entry(kind, name, **columns)
 
     assert_commands_refuse_until_row_is_deleted()
@@ -409,7 +433,11 @@ def qualify(*names: str) -> str:
 def test_no_value_of_an_entry_can_carry_sql(
     kind: EntryKind, journal_column: str, value: object
 ) -> None:
-    """Put a bad value in one column of a journal row, and expect that column's name."""
+    """``find_invalid_in_entry()`` returns the name of a journal row's invalid column.
+
+    The row is valid except for ``value`` in ``journal_column``. INJECTED_SQL is a line
+    break followed by DROP TABLE, and ``qualify()`` makes a quoted, dotted name.
+    """
     row = {
         "app": "shop",
         "migration": "0001_step",
@@ -443,7 +471,12 @@ def test_no_value_of_an_entry_can_carry_sql(
     ],
 )
 def test_forged_migration_makes_a_deployment_invalid(forged: dict[str, object]) -> None:
-    """A valid row passes, but not if its migration is forged, partial or plain text."""
+    """``find_invalid_in_deployment()`` validates a row of the journal's deployments,
+    and returns None if it's fine.
+
+    It must find fault if the row's migration has the ``forged`` value, has nothing but
+    that value, or is a string. INJECTED_SQL is a line break followed by DROP TABLE.
+    """
     migration = {
         "app": "shop",
         "name": "0002_step",
@@ -473,7 +506,11 @@ def test_forged_migration_makes_a_deployment_invalid(forged: dict[str, object]) 
 def test_malformed_deployment_is_refused(
     books_with_manual_objects: Books, assignment: str
 ) -> None:
-    """Each command fails with "malformed-journal" until the suggested SQL is run."""
+    """The journal has one finished deployment, whose row the UPDATE damages.
+
+    ``migrate`` and ``backfill`` must fail with "malformed-journal". After the SQL that
+    the error suggests, ``migrate`` succeeds and the schema is unchanged.
+    """
     execute(f"UPDATE syzygy_rollout SET {assignment}")
 
     assert_commands_refuse_until_row_is_deleted()
@@ -491,7 +528,9 @@ def test_malformed_deployment_is_refused(
     ],
 )
 def test_forged_type_is_not_given_to_a_column(books: Books, definition: Any) -> None:
-    """The entry claims that "code" was widened to a type that can't be right."""
+    """A forged journal row claims that "code" was temporarily widened to the type in
+    ``definition``. Using that type could destroy "long text", so it must be ignored.
+    """
     books.deploy(code=char())
     books.insert(title="a", code="long text")
     books.add(migrations.AddField("Book", "size", models.IntegerField(null=True)))
@@ -545,7 +584,11 @@ def test_foreign_key_stays_when_a_temporary_default_is_dropped(books: Books) -> 
 def test_no_column_of_a_model_is_recommended_for_a_drop(
     books_with_manual_objects: Books,
 ) -> None:
-    """Even when quoted or in capitals, "title" mustn't look like a leftover column."""
+    """``migrate`` suggests dropping a column that's in the journal but in no model.
+
+    These forged journal rows spell Book's "title" in quotes and in capitals, which
+    mustn't make it look like such a column.
+    """
     for name in (connection.ops.quote_name("title"), "TITLE"):
         forge_entry(EntryKind.DROPPED_NOT_NULL, name)
 
@@ -555,7 +598,11 @@ def test_no_column_of_a_model_is_recommended_for_a_drop(
 def test_no_column_of_a_join_table_is_recommended_for_a_drop(
     books_with_manual_objects: Books,
 ) -> None:
-    """The entry names a column in the table of the many-to-many field "related"."""
+    """``migrate`` suggests dropping a column that's in the journal but in no model.
+
+    This forged journal row names a column that's still in use, in the join table of
+    Book's many-to-many field "related".
+    """
     forge_entry(
         EntryKind.DROPPED_NOT_NULL, "from_book_id", table_name="shop_book_related"
     )
@@ -564,7 +611,9 @@ def test_no_column_of_a_join_table_is_recommended_for_a_drop(
 
 
 def test_recommended_sql_quotes_migration_names(books: Books) -> None:
-    """A name that contains SQL is stored as it is, rather than run."""
+    """``get_update_sql()`` returns the UPDATE that saves a deployment's record, for
+    people to run. A migration name that contains SQL must be stored, not executed.
+    """
     books.deploy(code=char())
     books.add(migrations.AddField("Book", "size", models.IntegerField(null=True)))
     migrate("--pre-deploy")
@@ -654,7 +703,12 @@ if VENDOR == "sqlite":  # It stores any value in any column.
 @pytest.mark.parametrize("case", MALFORMED_RELEASES)
 @pytest.mark.usefixtures("v1_live_and_v2_pending")
 def test_malformed_release_is_ignored(case: str) -> None:
-    """A row labeled "forged" has a bad value, so it isn't listed or used."""
+    """v1 (up to 0002) is live, and v2 (0003) is about to be deployed. A copy of v1's
+    row in syzygy_release is labeled "forged" and has one defect, such as a negative ID.
+
+    The status only lists the unlabeled first release, v1 and v2. A rollback to "forged"
+    is refused, but one to v1 works and keeps its data.
+    """
     forge_release(**MALFORMED_RELEASES[case])
 
     roll_out()
@@ -672,7 +726,11 @@ def test_malformed_release_is_ignored(case: str) -> None:
 @pytest.mark.parametrize("assignment", ["migrations = '[1]'", "migrations = '[]'"])
 @pytest.mark.usefixtures("v1_live_and_v2_pending")
 def test_release_with_a_damaged_row_is_recorded_again(assignment: str) -> None:
-    """Deploying v2 records the live release again, so it's a valid rollback target."""
+    """v1 (up to 0002) is live, and every row of syzygy_release is damaged.
+
+    Deploying v2 (0003) records v1 again, so a rollback to v1's fingerprint only
+    unapplies 0003.
+    """
     execute(f"UPDATE syzygy_release SET {assignment}")
     assert read_status()["releases"] == []
 
@@ -699,8 +757,11 @@ def test_release_with_a_damaged_row_is_recorded_again(assignment: str) -> None:
 def test_forged_release_cannot_pass_for_another_fingerprint(
     forged: dict[str, Any], is_first_row: bool
 ) -> None:
-    """The row claims v1's fingerprint with fewer migrations, before or after the real
-    one.
+    """v1 (0001 and 0002) is live. A forged row of syzygy_release, before or after the
+    real one, uses v1's fingerprint or takes it as a label, but omits 0002.
+
+    If it were trusted, rolling back from v2 (0003) to that fingerprint would also
+    unapply 0002 and lose v1's data. Only 0003 may be unapplied.
     """
     if is_first_row:
         execute("UPDATE syzygy_release SET id = id + 100")
@@ -714,7 +775,11 @@ def test_forged_release_cannot_pass_for_another_fingerprint(
 
 @pytest.mark.usefixtures("v1_live_and_v2_pending")
 def test_forged_release_does_not_make_its_fingerprint_known() -> None:
-    """One row gives the fingerprint other migrations, and one uses it as a label."""
+    """v2 (0001 to 0003) is deployed, and no release ever consisted of 0002 alone.
+
+    Two forged rows of syzygy_release claim that fingerprint, one with other migrations
+    and one as its label. A rollback to it must still be refused.
+    """
     roll_out()
     unknown = get_fingerprint([SECOND_MIGRATION])
     forge_release(fingerprint=unknown, migrations=[FIRST_MIGRATION])
@@ -730,7 +795,9 @@ def test_forged_release_does_not_make_its_fingerprint_known() -> None:
 
 @pytest.mark.usefixtures("v1_live_and_v2_pending")
 def test_forged_row_cannot_take_migrations_away_from_a_label() -> None:
-    """A second row labeled "v1" claims that the release has no migrations."""
+    """v1 (0001 and 0002) is live, and a forged row of syzygy_release claims that "v1"
+    has no migrations. Rolling back from v2 to "v1" must still only unapply v2's 0003.
+    """
     forge_release(fingerprint=get_fingerprint([]), label="v1", migrations=[])
 
     roll_out()
@@ -745,6 +812,10 @@ def test_forged_row_cannot_take_migrations_away_from_a_label() -> None:
 def test_forged_entry_cannot_drop_a_prebuilt_column_after_it_is_applied(
     books: Books,
 ) -> None:
+    """``leave_prebuilt_objects()`` aborts ``migrate`` after it has added "prequel_id"
+    ahead of its migration. Once that's applied, the column is no longer Syzygy's to
+    clean up, even if no model has it and a forged journal row says otherwise.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
@@ -769,6 +840,10 @@ def test_forged_entry_cannot_drop_a_prebuilt_column_after_it_is_applied(
 def test_forged_entry_cannot_drop_a_prebuilt_column_after_it_is_faked(
     books: Books,
 ) -> None:
+    """``leave_prebuilt_objects()`` aborts ``migrate`` after it has added "prequel_id"
+    ahead of its migration. Once that's faked, the column is no longer Syzygy's to clean
+    up, even if no model has it and a forged journal row says otherwise.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
@@ -791,7 +866,10 @@ def test_forged_entry_cannot_drop_a_prebuilt_column_after_it_is_faked(
 
 @only_postgresql
 def test_prebuilt_column_with_data_outlives_its_field(books: Books) -> None:
-    """The interrupted migration is recorded by hand, and its field is later removed."""
+    """``leave_prebuilt_objects()`` aborts ``migrate`` after it has added "prequel_id"
+    ahead of its migration, which is then recorded by hand. Removing the field from the
+    state makes the column look like a leftover, but it has data and must stay.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
@@ -810,6 +888,10 @@ def test_prebuilt_column_with_data_outlives_its_field(books: Books) -> None:
 
 @only_postgresql
 def test_prebuilt_column_with_data_outlives_its_faked_migration(books: Books) -> None:
+    """``leave_prebuilt_objects()`` aborts ``migrate`` after it has added "prequel_id"
+    ahead of its migration, which is then faked and deleted. The column now looks like a
+    leftover, but it has data and must stay.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
@@ -827,9 +909,10 @@ def test_prebuilt_column_with_data_outlives_its_faked_migration(books: Books) ->
 
 @only_postgresql
 def test_column_that_keeps_its_mark_is_safe_while_a_model_has_it(books: Books) -> None:
-    """Without its entry, the column stays marked as prebuilt when it's faked.
+    """``leave_prebuilt_objects()`` aborts ``migrate`` after it has added "prequel_id"
+    and marked it as prebuilt. Without its journal row, the mark outlasts the faking.
 
-    A forged entry still can't drop it, however it spells the table's name.
+    A forged row still can't get the column dropped, however it spells the table's name.
     """
     books.deploy()
     books.insert(title="a")

@@ -108,6 +108,10 @@ def test_migration_that_another_process_has_applied_does_not_run_again(
 def test_nothing_changes_after_the_step_that_loses_the_lock(
     books: Books, last_step: str
 ) -> None:
+    """The lock is taken away after the step whose description starts with
+    ``last_step``. The schema, books, history and journal must stay as they were at that
+    moment, and a second ``migrate`` finishes the job.
+    """
     books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     books.add(Backfill("Book", "n", 1), atomic=False)
     snapshots = []
@@ -160,6 +164,10 @@ def test_transaction_that_loses_the_lock_is_not_committed() -> None:
 
 @pytest.mark.usefixtures("two_books_with_null_n")
 def test_error_before_the_loss_of_the_lock_is_reported_too() -> None:
+    """The first DELETE fails because there's no table "missing". The second is refused
+    because the lock is gone, and that error must mention the first one too.
+    """
+
     def fail_and_clean_up() -> None:
         try:
             execute("DELETE FROM missing")
@@ -179,6 +187,9 @@ def must_not_run(*arguments: object) -> None:
 
 @pytest.mark.usefixtures("two_books_with_null_n")
 def test_python_code_does_not_begin_without_the_lock(books: Books) -> None:
+    """The lock is taken away after the AddField. ``must_not_run()`` fails the test if
+    the next migration calls it anyway.
+    """
     books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     books.add(migrations.RunPython(must_not_run))
 
@@ -209,7 +220,9 @@ def test_migration_that_another_process_has_unapplied_is_not_reversed_again(
 
 @pytest.mark.usefixtures("two_books_with_null_n")
 def test_squashed_migration_is_not_applied_after_one_that_it_replaces() -> None:
-    """0001_step is applied, but ``claim()`` expects the squash to be unapplied."""
+    """``claim()`` checks that a migration is still in the state that the plan assumed.
+    Here, the squash should be unapplied, but the fixture has applied 0001_step.
+    """
     squashed = migrations.Migration("0001_squashed", "shop")
     squashed.replaces = [("shop", "0001_step"), ("shop", "0002_step")]
 
@@ -219,7 +232,10 @@ def test_squashed_migration_is_not_applied_after_one_that_it_replaces() -> None:
 
 @pytest.mark.usefixtures("two_books_with_null_n")
 def test_first_part_is_not_applied_twice() -> None:
-    """The journal says that the part has run, but ``claim()`` expects it not to."""
+    """``claim()`` checks that a migration is still in the state that the plan assumed.
+    Here, the pre-deploy part of a split migration should be unapplied, but the journal
+    says that its operation 0, an AddField, has already run.
+    """
     recorder = History(connection).recorder
     key = "shop", "0002_step"
     recorder.journal.set_first_part(key, {0: "AddField"})
@@ -412,6 +428,9 @@ def test_python_code_has_no_idle_timeout(books: Books, operation: Any) -> None:
 @only_postgresql
 @pytest.mark.usefixtures("two_books_with_null_n")
 def test_transaction_of_a_receiver_gets_no_idle_timeout(settings: Any) -> None:
+    """Syzygy limits how long its own transactions may sit idle. In one that a
+    post_migrate receiver opens, idle_in_transaction_session_timeout stays "0" (off).
+    """
     # Django sends the signal only for apps that have models.
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "django.contrib.contenttypes"]
     limits = []
@@ -433,6 +452,9 @@ def test_transaction_of_a_receiver_gets_no_idle_timeout(settings: Any) -> None:
 @only_postgresql
 @pytest.mark.usefixtures("two_books_with_null_n")
 def test_transaction_of_the_caller_gets_no_idle_timeout(books: Books) -> None:
+    """Syzygy limits how long its own transactions may sit idle. In one that surrounds
+    ``migrate``, idle_in_transaction_session_timeout stays "0" (off).
+    """
     books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
 
     with transaction.atomic():

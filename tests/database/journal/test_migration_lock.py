@@ -37,7 +37,11 @@ def is_applied() -> bool:
 
 
 def test_only_one_of_several_processes_migrates(clusters: Clusters) -> None:
-    """The first process stays in the migration until "hold" is removed."""
+    """Three ``migrate`` processes start with one migration pending. It adds the PID of
+    whoever runs it to ``clusters.runs``, and blocks until the "hold" file is removed.
+
+    The other two wait for the lock, find nothing left to apply, and also exit with 0.
+    """
     hold = clusters.mark("hold")
     processes = [clusters.start() for _ in range(3)]
     wait_until(lambda: clusters.runs)
@@ -60,7 +64,11 @@ def test_only_one_of_several_processes_migrates(clusters: Clusters) -> None:
 
 
 def test_lock_of_a_killed_process_goes_to_the_next(clusters: Clusters) -> None:
-    """The first process is killed inside the migration while the second one waits."""
+    """The first process is killed inside the migration while the second one waits.
+
+    ``clusters.start()`` starts a ``migrate`` process. The only migration adds its PID
+    to ``clusters.runs``, and blocks until the "hold" file is removed.
+    """
     hold = clusters.mark("hold")
     first = clusters.start()
     wait_until(lambda: clusters.runs)
@@ -77,6 +85,9 @@ def test_lock_of_a_killed_process_goes_to_the_next(clusters: Clusters) -> None:
 
 
 def test_waiting_process_stops_cleanly_on_sigint(clusters: Clusters) -> None:
+    """This test holds the lock, so a separate ``migrate`` process has to wait.
+    ``interrupt()`` signals it and returns what it prints before it exits with 1.
+    """
     with migration_lock(connection, print):
         process = clusters.start()
         process.says(WAITING_FOR_LOCK_MESSAGE)
@@ -106,7 +117,10 @@ def terminate_lock_session() -> None:
 def test_atomic_migration_is_recorded_once_if_the_lock_is_lost(
     clusters: Clusters,
 ) -> None:
-    """The second process takes the lock and waits for the first one's transaction."""
+    """Two ``migrate`` processes run. The first blocks inside the only migration until
+    the "hold" file is removed, and loses its lock meanwhile. The second takes the lock
+    and waits for the first one's transaction. ``end()`` returns the exit status.
+    """
     # With this record, the database isn't new.
     MigrationRecorder(connection).record_applied("shop", "0000_gone")
     hold = clusters.mark("hold")
@@ -128,7 +142,11 @@ def test_atomic_migration_is_recorded_once_if_the_lock_is_lost(
 def test_non_atomic_migration_is_recorded_once_if_the_lock_is_lost(
     clusters: Clusters, project: Project
 ) -> None:
-    """Both processes run the migration, but only the one with the lock records it."""
+    """Both processes run the migration, but only the one with the lock records it.
+
+    ``clusters.start()`` starts a ``migrate`` process. The migration adds its PID to
+    ``clusters.runs``, and blocks until the "hold" file is removed.
+    """
     # With this record, the database isn't new.
     MigrationRecorder(connection).record_applied("shop", "0000_gone")
     path = project.path("shop", "0001_initial")
@@ -246,6 +264,9 @@ def test_hard_linked_lock_file_is_not_overwritten(
 
 
 def test_each_database_has_its_own_lock(clusters: Clusters) -> None:
+    """While this test holds the lock of "default", a separate ``migrate`` process for
+    "other" exits with 0 instead of waiting.
+    """
     with migration_lock(connection, print):
         assert clusters.start("--database=other").end() == 0
 
@@ -253,6 +274,9 @@ def test_each_database_has_its_own_lock(clusters: Clusters) -> None:
 def test_migrate_within_a_migration_does_not_deadlock(
     clusters: Clusters, project: Project
 ) -> None:
+    """``clusters.start()`` runs ``migrate`` in a new process. In the second one, a
+    migration calls ``migrate`` again while the lock is held, and it still exits with 0.
+    """
     apps = ["syzygy", "tests.shop", "tests.press"]
     assert clusters.start(INSTALLED_APPS=apps).end() == 0
     project.add("press", "0001_initial", [migrations.CreateModel("Article", [])])
@@ -278,7 +302,11 @@ class Migration(migrations.Migration):
 def test_concurrent_index_is_not_blocked_by_waiting_processes(
     clusters: Clusters, project: Project
 ) -> None:
-    """CREATE INDEX CONCURRENTLY would wait for any transaction that they left open."""
+    """CREATE INDEX CONCURRENTLY would wait for any transaction that they left open.
+
+    Of three ``migrate`` processes, one blocks in 0001 until the "hold" file is removed.
+    It then builds the index while the others wait for the lock, and all exit with 0.
+    """
     sql = "CREATE INDEX CONCURRENTLY app ON django_migrations (app)"
     project.add("shop", "0002_index", [migrations.RunSQL(sql)], atomic=False)
 
@@ -297,7 +325,11 @@ def test_concurrent_index_is_not_blocked_by_waiting_processes(
 
 @only_postgresql
 def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> None:
-    """Only one process migrates, even though pooled connections change hands."""
+    """Only one process migrates, even though pooled connections change hands.
+
+    Three ``migrate`` processes start. The only migration adds the PID of whoever runs
+    it to ``clusters.runs``, and blocks until the "hold" file is removed.
+    """
     with pgbouncer(tmp_path) as pooler:
         databases = {"default": {**DATABASES["default"], **pooler}}
         hold = clusters.mark("hold")

@@ -29,6 +29,9 @@ def return_duplicates_then_key(book: Any) -> int:
 def test_batches_grow_again_after_a_brief_unique_conflict(books: Books) -> None:
     """Book 1 is given the duplicate 0 twice, which halves the batch from four rows to
     one. The batches that follow have two, three and four rows.
+
+    The function returns each book's key, except that it first uses up ``duplicates`` on
+    book 1. It adds the first key of each committed batch to ``batch_starts``.
     """
     books.deploy(number=IntegerField(null=True, unique=True))
     for _ in range(10):

@@ -130,6 +130,9 @@ def test_batch_holds_no_row_while_it_waits_for_a_client(
     """A client locks row 4 just before the first batch does, waits until row 3 is
     backfilled, and then updates the other rows. If the batch held its locks while
     waiting for row 4, they would deadlock.
+
+    ``kind`` picks a migration that fills a column of the six books in batches, such as
+    a Backfill, a change to NOT NULL or a conversion. All six must end up filled.
     """
     initial_n, operations = KINDS_OF_BACKFILL[kind]
     books.deploy(*[f"'a', {initial_n}"] * 6, n=IntegerField(null=True))
@@ -323,6 +326,8 @@ def test_function_numbers_the_rows_as_a_loop_does(
 ) -> None:
     """Each function depends on what it did for earlier rows, so it only counts from 1
     to 5 if the rows are processed and saved one at a time, in key order.
+
+    With ``is_slow``, there's no time to compute, so each batch commits after one row.
     """
     books.deploy(n=IntegerField(null=True))
     for _ in range(5):
@@ -448,6 +453,9 @@ def test_batch_holds_no_other_row_while_it_waits_for_a_referenced_row(
 def test_client_may_change_a_row_after_its_batch_has_begun(
     books: Books, isolation: str
 ) -> None:
+    """A client sets row 2 to 1 after the batch's transaction has begun, but before it
+    locks any rows. That mustn't cause a serialization failure or be overwritten.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     books.insert(title="a", n=None)
@@ -500,6 +508,10 @@ def test_post_deploy_keeps_the_unique_values_that_pre_deploy_generated(
 
 
 def test_backfill_routes_only_the_reads_of_its_own_thread(books: Books) -> None:
+    """The function appends the database that the router picks for reads to
+    ``read_databases``, first in its own thread and then in a new one. Only the first
+    follows --database, and the temporary router is removed afterward.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     books.add(
@@ -792,6 +804,9 @@ def test_plain_migrate_catches_up_on_a_backfill_squashed_with_its_default(
 def test_plain_migrate_refuses_a_backfill_of_a_new_default_unless_in_the_baseline(
     books: Books, settings: Any
 ) -> None:
+    """A Backfill only fills NULLs, but the existing row gets the default of 0. The
+    baseline marks migrations up to 0003 as history, which exempts them.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))

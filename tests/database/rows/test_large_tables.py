@@ -98,8 +98,11 @@ def record_reads_and_stop_at_batch_8(connection: Any) -> float:
 def test_batch_reads_only_its_range_of_keys(
     books: Books, settings: Any, change: str
 ) -> None:
-    """The pause between batches records how many rows PostgreSQL has read so far. No
-    batch may scan the whole table, even though the statistics invite that.
+    """Each ``change`` fills a column of 40,000 rows in batches. No batch may scan the
+    whole table, even though stale statistics invite that.
+
+    The pause between batches appends PostgreSQL's running total of rows read to
+    ``reads``, and raises KeyboardInterrupt the eighth time.
     """
     deploy_large_table_with_stale_statistics(books, row_count=40_000)
     for operations in BATCHED_CHANGES[change]:
@@ -118,7 +121,10 @@ def test_batch_reads_only_its_range_of_keys(
 @only_postgresql
 @pytest.mark.parametrize("change", BATCHED_CHANGES)
 def test_query_of_all_rows_has_no_statement_timeout(books: Books, change: str) -> None:
-    """The timeout is lifted for each SELECT of the whole table, then restored."""
+    """Each ``change`` fills a column in batches, as a Backfill or a conversion does. A
+    SELECT of the whole table may be slow, so the session's one-hour timeout is lifted
+    for each of those, and then restored.
+    """
     deploy_large_table_with_stale_statistics(books, row_count=10)
     for operations in BATCHED_CHANGES[change]:
         books.add(*operations, atomic=not isinstance(operations[0], Backfill))
@@ -215,6 +221,9 @@ def test_index_that_the_server_finishes_after_a_kill_is_kept(
 
 
 def test_check_fails_until_the_existing_rows_have_their_values(books: Books) -> None:
+    """The pre-deploy stage is interrupted before it generates the existing row's token.
+    --check exits with 1 until a second run has done that.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(

@@ -165,8 +165,9 @@ SUPPORTED_QUERYSETS: dict[str, Callable[[Any], Any]] = {
 
 @pytest.mark.parametrize("name", SUPPORTED_QUERYSETS)
 def test_batches_add_up_to_the_queryset(six_books: Any, name: str) -> None:
-    """For each supported kind of queryset, the batches contain exactly the rows that it
-    selects. The notes give the joins some duplicates.
+    """Each ``name`` picks a way to refine the queryset of six unfinished books, such as
+    ``only()``, ``distinct()`` or a join. The batches must contain exactly the rows that
+    it selects, in key order. The notes give the joins some duplicates.
     """
     execute("INSERT INTO shop_note (book_id) VALUES (2), (4), (4), (5), (5)")
     queryset = SUPPORTED_QUERYSETS[name](six_books.filter(is_done=False))
@@ -538,6 +539,9 @@ class WritesToOther:
 
 
 def test_router_chooses_the_database_for_writes(books: Books, settings: Any) -> None:
+    """The router sends reads to "default" and writes to "other", and both have the
+    draft. The loop changes "other", and reads inside the function go there too.
+    """
     books.deploy()
     books.insert(title="draft")
     settings.DATABASE_ROUTERS = [WritesToOther()]
@@ -639,6 +643,10 @@ def test_transaction_of_a_test_case_is_allowed(six_books: Any) -> None:
 def test_insert_into_the_same_table_is_refused(
     six_books: Any, ignore_conflicts: bool
 ) -> None:
+    """A later batch could pick up the new sequels. The first batch is rolled back, so
+    the six books, which start with no copies, don't keep the one that it added.
+    """
+
     def add_sequels(batch: Any) -> None:
         sequels = [six_books.model(title="Sequel", prequel=book) for book in batch]
         six_books.bulk_create(sequels, ignore_conflicts=ignore_conflicts)
@@ -690,7 +698,9 @@ def test_write_to_a_joined_table_is_refused(six_books: Any) -> None:
 
 
 def test_write_to_a_table_beyond_a_foreign_key_is_refused(six_books: Any) -> None:
-    """Every book's filter reads the notes of all the books on its shelf."""
+    """All six books are titled "Emma" and share a shelf, so they all match through book
+    1's note. Deleting it in the first batch of four would hide books 5 and 6.
+    """
     execute("INSERT INTO shop_note (book_id) VALUES (1)")
     notes = get_model("Note").objects
 
@@ -705,7 +715,9 @@ def test_write_to_a_table_beyond_a_foreign_key_is_refused(six_books: Any) -> Non
 
 
 def test_write_to_a_table_that_joins_itself_is_refused(six_books: Any) -> None:
-    """Deleting book 1 would leave book 6 without a sequel, so it would go next."""
+    """``book=None`` selects the books that aren't any other's prequel: 1 to 5 of the
+    six. Deleting book 1 would make book 6 match too, so a later batch would delete it.
+    """
     six_books.filter(pk=1).update(prequel=6)
 
     with refused_with("dependent-batches"):

@@ -77,6 +77,9 @@ pytestmark = only_servers
 def test_nulls_stay_if_a_new_constraint_would_reject_the_default(
     books: Books, operations: list[Any]
 ) -> None:
+    """Replacing both NULLs with 7 would violate the uniqueness, or the check that "n"
+    is below 5. Batches can't be rolled back, so this must be found before the first.
+    """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     books.insert(title="a", n=None)
@@ -107,6 +110,9 @@ def test_nulls_stay_if_a_new_constraint_would_reject_the_default(
 def test_nulls_stay_if_the_field_rejects_its_default(
     books: Books, old: Any, new: Any
 ) -> None:
+    """The default can't fill both NULLs: 7 wouldn't be unique, -7 isn't positive, and
+    there's no book 7 to refer to.
+    """
     books.deploy(n=old)
     books.insert(title="a", n=None)
     books.insert(title="a", n=None)
@@ -122,6 +128,7 @@ def test_nulls_stay_if_the_field_rejects_its_default(
 
 @only_postgresql
 def test_nulls_stay_if_a_constraint_on_another_column_fails(books: Books) -> None:
+    """The duplicate titles doom the migration, so no NULL may be replaced for it."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     books.insert(title="a", n=None)
@@ -169,6 +176,7 @@ def test_nulls_stay_if_a_check_names_the_column_of_a_foreign_key(books: Books) -
 def test_nulls_stay_if_an_exclusion_constraint_rejects_the_default(
     books: Books,
 ) -> None:
+    """Both NULLs would become 7, and their ranges from 7 to 8 would overlap."""
     span = Func("n", F("n") + 1, function="int4range")
     apart = ExclusionConstraint(
         name="apart", expressions=[(span, "&&")], condition=Q(n__isnull=False)
