@@ -27,6 +27,11 @@ CREATE_SHELF_MODEL = migrations.CreateModel(
 
 
 def test_data_migrations_without_a_stage_share_one_warning(books: Books) -> None:
+    """0002 runs before the rollout, and 0004 after it, along with its constraint.
+
+    So the first misses later writes, and the second leaves rows uncorrected during the
+    rollout.
+    """
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
@@ -144,6 +149,11 @@ def test_rollback_warns_if_it_would_drop_the_only_copy(books: Books) -> None:
 def test_rollback_does_not_warn_if_the_old_column_gets_its_values(
     books: Books, reverse_sql: str, is_dropped: bool
 ) -> None:
+    """The release copies "pages" to "total", and drops "pages" after the rollout.
+
+    ``reverse_sql`` is the copy's reverse. Either "pages" was never dropped or it's
+    refilled, so "total" isn't the only copy.
+    """
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)

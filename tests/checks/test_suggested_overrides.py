@@ -176,6 +176,7 @@ def deploy_books_a_to_e(books: Books) -> None:
 
 
 def test_each_offered_code_is_tested() -> None:
+    """``OFFERS`` has an example for each error that comes with a way to accept it."""
     assert {offer.code for offer in OFFERS} == OFFERED_CODES
 
 
@@ -183,7 +184,13 @@ def test_each_offered_code_is_tested() -> None:
 def test_accepted_offer_only_breaks_the_release_that_it_names(
     books: Books, offer: Offer
 ) -> None:
-    """Each example is an unsafe change, such as a rename. No writes may be lost."""
+    """Each example is an unsafe change, such as a rename. No writes may be lost.
+
+    An ``offer`` has the migrations, the error's code, and the release that should fail,
+    "old" or "new". For example, renaming "pages" gives "rename-field" and breaks the
+    old one. A ``Release`` writes through the models as they were when it was created,
+    and sets ``has_failed`` on a database error.
+    """
     deploy_books_a_to_e(books)
     pages_by_title = dict.fromkeys("abcde", 1)  # Successful writes update this.
     old = Release(pages_by_title, "Book", "pages")
@@ -215,6 +222,11 @@ def test_accepted_offer_only_breaks_the_release_that_it_names(
 def test_accepted_copy_loses_values_as_announced_but_breaks_no_release(
     books: Books,
 ) -> None:
+    """The old release writes to "pages" after it's been copied to "total".
+
+    Each ``Release`` uses the models as they were when it was created. Every row
+    survives, but the old release's values for "a" and "f" don't.
+    """
     deploy_books_a_to_e(books)
     pages_by_title = dict.fromkeys("abcde", 1)  # Successful writes update this.
     old = Release(pages_by_title, "Book", "pages")

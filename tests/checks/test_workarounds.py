@@ -125,6 +125,7 @@ def test_rejected_migrations_deploy_after_pasting_the_offered_lines(
 def test_override_accepts_the_break_only_if_it_names_the_migration(
     books: Books, settings: Any, operations: list[Operation], stage: str, warning: str
 ) -> None:
+    """``stage`` breaks a release. Overriding the whole app still leaves an error."""
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.add(*operations, name="breaking")

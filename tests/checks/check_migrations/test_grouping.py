@@ -154,6 +154,7 @@ def test_migrations_with_the_same_dependency_share_the_advice(books: Books) -> N
 
 
 def test_python_operations_in_one_migration_share_their_advice(books: Books) -> None:
+    """Four ``RunPython`` operations have no stage, but no heading or help repeats."""
     deploy_with_fields_a_to_d(books)
     operations = [
         f"migrations.RunPython(lambda apps, _: apps.get_model('shop', 'Book').{name})"
@@ -168,6 +169,7 @@ def test_python_operations_in_one_migration_share_their_advice(books: Books) -> 
 
 
 def test_early_removals_in_one_migration_share_their_advice(books: Books) -> None:
+    """Four fields are removed too early, but no heading or help is printed twice."""
     deploy_with_fields_a_to_d(books)
     removals = [migrations.RemoveField("book", name) for name in "abcd"]
     books.add(*removals, stage=Stage.PRE_DEPLOY)

@@ -44,6 +44,9 @@ def test_helper_is_a_possible_copy_unless_it_is_in_a_library(
     ``checkout`` lists the files in the project's folder, and ``distributions`` lists
     those of each installed package. The helper is only trusted if it's installed
     separately from the project's settings.
+
+    If it's trusted, the migration runs and changes the title to "A". Otherwise, it's
+    refused with ``copy-then-drop``, and the title stays "a".
     """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)

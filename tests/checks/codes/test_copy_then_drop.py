@@ -312,7 +312,12 @@ def create_label_joining_tag_and_book(key_options: str, meta: dict[str, str]) ->
     ],
 )
 def test_drop_after_a_copy_is_refused(books: Books, copy: str, drop: str) -> None:
-    """Each ``copy`` reaches, in a different way, the data that ``drop`` removes."""
+    """Each ``copy`` reaches, in a different way, the data that ``drop`` removes.
+
+    The functions are named for how they refer to ``Book.pages``. For example,
+    ``copy()`` reads ``book.pages``, ``by_constant()`` calls ``values(FIELD)``, and
+    ``by_relation()`` selects "item__pages" from ``Note``.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     write(
@@ -380,7 +385,11 @@ def test_drop_after_a_copy_is_refused(books: Books, copy: str, drop: str) -> Non
 def test_drop_after_a_copy_through_a_relation_is_refused(
     books: Books, copy: str, drop: str
 ) -> None:
-    """``Note`` has a ``size`` and a key to ``Book``, named "item" and "notes"."""
+    """``Note`` has a ``size`` and a key to ``Book``, named "item" and "notes".
+
+    ``run_python_selecting(MODEL, LOOKUP)`` is a ``RunPython`` that calls
+    ``MODEL.objects.values(LOOKUP)``. Each ``copy`` reads what ``drop`` then removes.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     relations = """
@@ -449,6 +458,9 @@ def test_copy_is_found_on_each_path_from_the_named_model(
 
     The keys are ``Label.tag``, ``Label.work`` (to ``Book``) and ``Note.item`` (to
     ``Book``, whose reverse name is "notes").
+
+    Migration 3 calls ``Tag.objects.values(lookup)``. ``key_options`` are extra
+    arguments for ``Label.tag``, and ``meta`` is the ``Meta`` of ``Label``.
     """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
@@ -488,7 +500,11 @@ def test_copy_is_found_on_each_path_from_the_named_model(
 def test_copy_is_found_behind_other_names(
     books: Books, model: str, lookup: str, drop: str
 ) -> None:
-    """The lookup reads the dropped data under a name that the drop doesn't use."""
+    """The lookup reads the dropped data under a name that the drop doesn't use.
+
+    Migration 3 calls ``values(lookup)`` on ``model``. ``Label`` has keys to ``Tag`` and
+    ``Book``, and ``Note`` has a ``size`` and a key to ``Book``.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     create_label = create_label_joining_tag_and_book("", {})
@@ -533,7 +549,11 @@ class Migration(migrations.Migration):
 def test_copy_that_sorts_after_another_apps_drop_is_refused(
     books: Books, field_name: str
 ) -> None:
-    """Without a dependency, Django orders migrations by the names of their apps."""
+    """Without a dependency, Django orders migrations by the names of their apps.
+
+    Here, "shop" reads ``press.Note.pages``, by a literal or a computed name, and
+    "press" drops it.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     write_in_press(
@@ -562,7 +582,11 @@ def test_copy_that_sorts_after_another_apps_drop_is_refused(
 def test_copy_that_sorts_before_another_apps_drop_is_refused(
     books: Books, field_name: str
 ) -> None:
-    """Without a dependency, Django orders migrations by the names of their apps."""
+    """Without a dependency, Django orders migrations by the names of their apps.
+
+    Here, "press" reads ``shop.Book.pages``, by a literal or a computed name, and "shop"
+    drops it.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     write_in_press(
@@ -586,6 +610,7 @@ def test_copy_that_sorts_before_another_apps_drop_is_refused(
 
 
 def test_model_that_moves_to_another_app_is_not_dropped(books: Books) -> None:
+    """Migration 2 reads ``pages``, and then "press" takes over the same table."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     write(books, 2, run_python_selecting("Book", "pages"), "stage = Stage.PRE_DEPLOY")
@@ -615,6 +640,7 @@ def test_model_that_moves_to_another_app_is_not_dropped(books: Books) -> None:
 def test_only_a_custom_manager_method_is_untraceable(
     books: Books, method: str, is_rejected: bool
 ) -> None:
+    """Unlike Django's ``count()``, ``move()`` might copy the field that's dropped."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     manager = """
@@ -690,7 +716,12 @@ def test_setting_does_not_hide_a_copy(books: Books, settings: Any, rows: str) ->
 def test_unrelated_data_migration_is_not_refused(
     books: Books, operation: str, stage: str
 ) -> None:
-    """None of these operations reads ``Book.pages`` when it's applied."""
+    """None of these operations reads ``Book.pages`` when it's applied.
+
+    The functions only use ``title``, the primary key or ``Note``, in ways that could be
+    mistaken for a copy. For example, ``other_field()`` has a variable called ``pages``,
+    and the first of two definitions of ``twice()`` selects whole rows.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     write(
@@ -741,7 +772,12 @@ def test_unrelated_data_migration_is_not_refused(
     ],
 )
 def test_drop_after_untraceable_code_is_refused(books: Books, operation: str) -> None:
-    """Each operation hides which fields it uses, such as by computing their names."""
+    """Each operation hides which fields it uses, such as by computing their names.
+
+    The functions are named for their method. For example, ``formats_name()`` uses
+    ``F(f"pag{ending}")``, ``takes_whole_rows()`` calls ``values_list()``, and
+    ``imports()`` imports one of the project's modules.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     # Some of the functions build this field's name from its parts.
@@ -763,6 +799,7 @@ def test_drop_after_untraceable_code_is_refused(books: Books, operation: str) ->
 def test_migration_without_source_code_is_refused_until_it_is_ignored(
     books: Books, settings: Any
 ) -> None:
+    """``other_field()`` only updates titles, but a ``.pyc`` file doesn't show that."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     write(
@@ -823,6 +860,7 @@ def test_edited_function_is_read_again(books: Books) -> None:
 def test_comment_on_untraceable_code_does_not_accept_another_migrations_copy(
     books: Books,
 ) -> None:
+    """``copy()`` copies ``pages`` to a note, and ``imports()`` can't be traced."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     write(
@@ -978,6 +1016,7 @@ def test_copy_without_a_declared_stage_gets_only_one_error(books: Books) -> None
 def test_comment_accepts_the_loss_but_a_stage_override_does_not(
     books: Books, settings: Any, number: int
 ) -> None:
+    """Migration 2 copies ``pages`` and 3 drops it. The comment works in either one."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     operations = {2: f"{ADD_NULLABLE_TOTAL}, {COPY_PAGES_TO_TOTAL}", 3: REMOVE_PAGES}
@@ -1026,6 +1065,7 @@ def seed(apps, editor, name="Tag"):
 def test_only_a_backfill_of_the_same_field_fills_its_nulls(
     books: Books, model: str, field: str, is_filled: bool
 ) -> None:
+    """Making ``Book.total`` NOT NULL is an error unless that field was backfilled."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.add(

@@ -170,7 +170,11 @@ def test_new_field_that_gets_the_name_last_is_rejected(
 def test_removal_after_the_rename_is_too_late(
     books: Books, options: dict[str, Any], removal: Operation
 ) -> None:
-    """A rollback would fail, or restore the constraint on the column that it drops."""
+    """A rollback would fail, or restore the constraint on the column that it drops.
+
+    The conversion sets the ``db_column`` of ``size``, renames the field, and adds a new
+    ``size``. Here, "by_size" is removed just after the rename instead of before it.
+    """
     books.deploy(size=models.IntegerField(null=True), options=options)
     pin_column, rename, *conversion = convert_size_to_text()
     books.add(pin_column, rename, removal, *conversion)
@@ -258,6 +262,7 @@ def test_foreign_key_that_an_index_names_by_its_id_counts(books: Books) -> None:
 def test_accepting_a_regenerated_field_does_not_accept_losing_its_index(
     books: Books,
 ) -> None:
+    """``size`` is a ``GeneratedField``, and dropping it would drop its index too."""
     books.deploy(
         pages=models.IntegerField(),
         size=multiple_of_pages(2),
@@ -330,6 +335,10 @@ def test_conversion_of_the_source_of_a_generated_field_is_rejected(
 
 
 def test_conversion_keeps_an_index_that_is_added_again(books: Books) -> None:
+    """The conversion replaces ``size`` with a text field in the column "size_char".
+
+    The index, "by_size", has to follow it there, and back again in a rollback.
+    """
     books.deploy(
         size=models.IntegerField(null=True),
         options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
@@ -389,6 +398,7 @@ def test_field_that_keeps_its_column_is_accepted(
 
 
 def test_column_and_index_may_follow_their_state(books: Books) -> None:
+    """The index is already in the state when its column is added, but isn't lost."""
     add_field = migrations.AddField("book", "size", models.IntegerField(null=True))
     add_index = migrations.AddIndex("book", INDEX_ON_TITLE_AND_SIZE)
     books.deploy()
@@ -401,6 +411,7 @@ def test_column_and_index_may_follow_their_state(books: Books) -> None:
 
 
 def test_new_field_may_be_named_like_a_value_in_a_constraint(books: Books) -> None:
+    """The constraint only uses ``title``. Its "name" and "size" are just strings."""
     known = models.CheckConstraint(condition=Q(title__in=["name", "size"]), name="size")
     books.deploy(options={"constraints": [known]})
     books.add(
@@ -412,6 +423,7 @@ def test_new_field_may_be_named_like_a_value_in_a_constraint(books: Books) -> No
 
 
 def test_plain_migrate_is_refused_too(books: Books) -> None:
+    """The conversion replaces ``size`` with a new field, which would lose the index."""
     books.deploy(
         size=models.IntegerField(null=True),
         options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
@@ -468,6 +480,7 @@ def test_deployed_history_is_reported_but_blocks_nothing(books: Books) -> None:
 
 
 def test_empty_database_is_migrated(books: Books) -> None:
+    """Migration 3 reuses an indexed field's name, which is refused in a deployment."""
     fields: list[tuple[str, models.Field]] = [
         ("id", models.BigAutoField(primary_key=True)),
         ("title", models.CharField(max_length=20)),

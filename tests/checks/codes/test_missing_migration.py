@@ -64,6 +64,7 @@ def example_project(tmp_path: Path, processes: ForkServer) -> Shop:
 def test_command_fails_until_the_migration_is_written(
     example_project: Shop, command: str
 ) -> None:
+    """In the manual's example project, ``Customer`` gets a new field, ``age``."""
     example_project.run("python manage.py migrate")
     example_project.write(
         "shop/models.py", customer_model(extra_line="age = models.IntegerField()")
@@ -138,6 +139,11 @@ def test_translated_text_is_not_a_change(example_project: Shop) -> None:
 def test_only_a_change_to_the_database_is_reported(
     example_project: Shop, options: str, is_reported: bool
 ) -> None:
+    """``Customer.phone`` gets these options, and the model an ordering.
+
+    There's no migration for either, which is one error if the column changes, and none
+    otherwise.
+    """
     customer = customer_model(
         phone=f"max_length=20, {options}", extra_line="class Meta: ordering = ['name']"
     )
@@ -181,6 +187,10 @@ def test_change_that_needs_no_stage_is_reported(
 def test_mixed_migration_is_regenerated_as_check_migrations_advises(
     example_project: Shop,
 ) -> None:
+    """Django's own ``makemigrations`` adds ``age`` and removes ``phone`` in one file.
+
+    ``succeed()`` runs a command in the manual's example project, and expects status 0.
+    """
     succeed(example_project, "migrate")
     customer = customer_model(extra_line="age = models.IntegerField(null=True)")
     example_project.write("shop/models.py", customer.replace("phone =", "# phone ="))

@@ -50,6 +50,11 @@ def assert_note_names_migration_and_field(migration: str, field: str) -> None:
 
 
 def test_unrelated_data_migrations_beside_a_drop_get_a_note(books: Books) -> None:
+    """Neither data migration reads ``pages``, so the deployment isn't refused.
+
+    The helper expects a ``copy-then-drop`` note from ``check_migrations`` and a warning
+    from ``migrate --pre-deploy``, both naming this migration and field.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     write(
@@ -70,6 +75,11 @@ def test_unrelated_data_migrations_beside_a_drop_get_a_note(books: Books) -> Non
 
 
 def test_subclass_of_a_schema_operation_beside_a_drop_gets_a_note(books: Books) -> None:
+    """The subclass hides a copy of ``pages`` in what looks like an ``AddField``.
+
+    The helper expects a ``copy-then-drop`` note from ``check_migrations`` and a warning
+    from ``migrate --pre-deploy``, both naming this migration and field.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     subclass = """
@@ -95,6 +105,11 @@ class AddField(migrations.AddField):
 def test_post_deploy_copy_of_a_field_that_has_left_the_state_gets_a_note(
     books: Books,
 ) -> None:
+    """The copy runs after the rollout, so the deployment isn't refused.
+
+    The helper expects a ``copy-then-drop`` note from ``check_migrations`` and a warning
+    from ``migrate --pre-deploy``, both naming this migration and field.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.add(ADD_NULLABLE_TOTAL)

@@ -79,7 +79,12 @@ def test_advice_keeps_the_values(
     changes: dict[str, Any],
     old_column: str,
 ) -> None:
-    """The field is renamed and changed at once, so Django removes and adds it."""
+    """The field is renamed and changed at once, so Django removes and adds it.
+
+    ``Book.old`` has ``options``, and ``Book.new`` has ``changes`` as well. The warning
+    says to delete the new migrations, and to set the new field's ``db_column`` to
+    ``old_column``. That keeps the rows from before and during the rollout.
+    """
     state = deploy_models(books, old=field_class(**options))
     execute("INSERT INTO shop_shelf (id, n) VALUES (1, 0), (2, 0)")
     execute(f"INSERT INTO shop_book (n, {old_column}) VALUES (1, '1')")
@@ -104,7 +109,12 @@ def test_advice_keeps_the_values(
 
 
 def test_advice_keeps_the_rows_of_a_many_to_many_field(books: Books) -> None:
-    """The field is renamed and changed at once, so Django removes and adds it."""
+    """The field is renamed and changed at once, so Django removes and adds it.
+
+    ``Book.old`` becomes ``Book.new``. The warning says to delete the new migrations,
+    and to set ``db_table="shop_book_old"``. That keeps the links from before and during
+    the rollout.
+    """
     state = deploy_models(books, old=ManyToManyField("shop.Shelf"))
     execute("INSERT INTO shop_book (id, n) VALUES (1, 0)")
     execute("INSERT INTO shop_shelf (id, n) VALUES (1, 0), (2, 0)")
@@ -132,6 +142,10 @@ def test_advice_keeps_the_rows_of_a_many_to_many_field(books: Books) -> None:
 
 
 def test_advice_after_the_pre_deploy_stage_keeps_the_values(books: Books) -> None:
+    """``Book.old`` becomes ``Book.new``, and the warning is only heeded mid-rollout.
+
+    The advice is to roll back, and regenerate the migrations with ``db_column="old"``.
+    """
     state = deploy_models(books, old=TextField(blank=True))
     execute("INSERT INTO shop_book (n, old) VALUES (1, 'a')")
     output = makemigrations_replacing_old(
@@ -168,6 +182,7 @@ def test_advice_after_the_pre_deploy_stage_keeps_the_values(books: Books) -> Non
     ids=["shorter", "another class", "another target"],
 )
 def test_unlike_fields_get_no_warning(books: Books, old: Any, new: Any) -> None:
+    """``makemigrations`` removes ``Book.old`` and adds a dissimilar ``Book.new``."""
     state = deploy_models(books, old=old)
 
     output = makemigrations_replacing_old(books, state, new=new)

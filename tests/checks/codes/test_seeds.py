@@ -42,6 +42,10 @@ def copy_with_a_constant(apps: Any, schema_editor: Any) -> None:
     ],
 )
 def test_copy_from_an_uninstalled_package_is_reported(books: Books, copy: Any) -> None:
+    """Each operation copies ``keyring_key``, which has no model, to a new table.
+
+    It runs before the rollout, so it misses the "late" row.
+    """
     books.deploy()
     books.execute_in_both("CREATE TABLE keyring_key (text varchar(40))")
     books.execute_in_both("INSERT INTO keyring_key VALUES ('early')")
@@ -79,6 +83,7 @@ def test_copy_into_a_new_app_is_reported(books: Books) -> None:
     ],
 )
 def test_table_is_found_anywhere_in_the_query(books: Books, select: str) -> None:
+    """``shop_secret`` is new, but the old release may write to ``keyring_key``."""
     books.deploy()
     books.add(CREATE_SECRET, migrations.RunSQL(f"INSERT INTO shop_secret {select}"))
 
@@ -103,6 +108,7 @@ def test_table_is_found_anywhere_in_the_query(books: Books, select: str) -> None
     ],
 )
 def test_query_without_an_existing_table_is_a_seed(books: Books, select: str) -> None:
+    """Each query has a FROM, but reads no table that the old release writes to."""
     books.deploy()
     books.add(
         CREATE_SECRET,
@@ -136,6 +142,11 @@ def seed_with_a_parameter(apps: Any, schema_editor: Any) -> None:
     ],
 )
 def test_code_that_copies_nothing_is_a_seed(books: Books, operation: Any) -> None:
+    """Nothing is copied from an existing table into the new ``shop_secret``.
+
+    Both functions insert the text "Select a plan from the list", which only looks like
+    SQL.
+    """
     books.deploy()
     books.add(CREATE_SECRET, operation)
 

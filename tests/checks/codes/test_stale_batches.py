@@ -100,6 +100,11 @@ def test_saving_other_rows_is_reported(books: Books) -> None:
 
 
 def test_plain_loop_beside_a_batched_one_is_reported(books: Books) -> None:
+    """``rename(batch)`` only saves locked rows, but the other ``save()`` doesn't.
+
+    The helper writes a ``RunPython`` that runs ``call``, and returns the output of
+    ``check_migrations``.
+    """
     books.deploy()
 
     report = check_data_migration(
@@ -112,6 +117,11 @@ def test_plain_loop_beside_a_batched_one_is_reported(books: Books) -> None:
 
 
 def test_function_that_also_gets_unlocked_rows_is_reported(books: Books) -> None:
+    """The second call passes ``rename(batch)`` rows that nothing has locked.
+
+    The helper writes a ``RunPython`` that runs ``call``, and returns the output of
+    ``check_migrations``.
+    """
     books.deploy()
 
     report = check_data_migration(
@@ -124,6 +134,11 @@ def test_function_that_also_gets_unlocked_rows_is_reported(books: Books) -> None
 
 
 def test_own_function_named_for_each_batch_is_reported(books: Books) -> None:
+    """Unlike Syzygy's function, this one doesn't lock the rows that it passes on.
+
+    The helper writes a ``RunPython`` that runs ``call``, and returns the output of
+    ``check_migrations``.
+    """
     books.deploy()
     own_function = "def for_each_batch(rows, function): function(rows)"
 
@@ -162,6 +177,11 @@ def test_stale_save_suggests_batches(books: Books, body: str) -> None:
 
 
 def test_undeclared_stage_suggests_batches_for_an_atomic_loop(books: Books) -> None:
+    """Neither version has a stage, but the second already uses ``for_each_batch()``.
+
+    The helper writes a ``RunPython`` that runs ``call``, and returns the output of
+    ``check_migrations``.
+    """
     books.deploy()
     body = "batch.update(title='Emma')"
 

@@ -52,7 +52,12 @@ def gets_stale_save_warning(
 def test_only_fields_that_clients_may_write_are_reported(
     books: Books, stage: str, is_slug_in_use: bool
 ) -> None:
-    """Clients can't write to the new ``slug`` field until the rollout starts."""
+    """Clients can't write to the new ``slug`` field until the rollout starts.
+
+    Each key is the body of a ``RunPython``, where ``books`` is ``Book.objects`` and
+    ``unreadable()`` can't be traced. Its value is whether ``check_migrations`` gives a
+    ``stale-save`` warning.
+    """
     books.deploy(sequel=ForeignKey("shop.Book", CASCADE, null=True))
     write(books, 2, ADD_SLUG)
     # The migration defines OLD = ["title"] and NEW = ["slug"].
@@ -78,6 +83,11 @@ def test_only_fields_that_clients_may_write_are_reported(
 
 
 def test_new_field_or_model_of_the_same_file_is_not_reported(books: Books) -> None:
+    """No client can write to a field or a model before its migration is applied.
+
+    The helper writes ``operations`` with ``code`` as the body of the ``RunPython``, and
+    runs ``check_migrations``.
+    """
     books.deploy()
     write(books, 2, operations="")
 
@@ -131,6 +141,10 @@ def migrate_while_a_client_runs(sql: str, *, wait_seconds: float | None) -> None
 
 @only_servers
 def test_reported_bulk_update_overwrites_a_concurrent_write(books: Books) -> None:
+    """The migration loads the books, strips their titles, and saves them in bulk.
+
+    A client renames the first book after it's loaded, and "renamed" is lost.
+    """
     books.deploy()
     books.insert(title=" a")
     books.insert(title=" b")
@@ -163,6 +177,11 @@ def test_reported_bulk_update_overwrites_a_concurrent_write(books: Books) -> Non
 def test_each_suggested_fix_keeps_a_concurrent_write(
     books: Books, fix: str, operation: str, attributes: str
 ) -> None:
+    """The migration strips the titles, while a client renames a book it has loaded.
+
+    The warning about ``bulk_update()`` suggests ``fix``, and ``operation`` applies it.
+    With that, "renamed" survives.
+    """
     books.deploy()
     books.insert(title=" a")
     books.insert(title=" b")

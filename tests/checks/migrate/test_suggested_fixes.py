@@ -235,7 +235,11 @@ def apply_and_squash_0002_and_0003(books: Books) -> None:
 def test_target_within_a_squash_drops_no_table_that_django_keeps(
     books: Books, dependency: str, first_step: list[str]
 ) -> None:
-    """Another app depends on the squash ("0002_both") or on a migration after it."""
+    """Another app depends on the squash ("0002_both") or on a migration after it.
+
+    The squash replaces the applied 0002_step and 0003_step. Migrating back to 0002_step
+    would also unapply "press" and drop its table, so it's refused.
+    """
     apply_and_squash_0002_and_0003(books)
     write_press_migration(books, depends_on=dependency)
     migrate()
@@ -256,6 +260,7 @@ def test_target_within_a_squash_drops_no_table_that_django_keeps(
 
 
 def test_app_that_depends_on_a_squash_has_to_be_unapplied_first(books: Books) -> None:
+    """ "0002_both" squashes 0002 and 0003, and "press" creates ``press_press``."""
     apply_and_squash_0002_and_0003(books)
     write_press_migration(books, depends_on="0002_both")  # That's the squash.
     migrate()
@@ -272,6 +277,10 @@ def test_app_that_depends_on_a_squash_has_to_be_unapplied_first(books: Books) ->
 def test_app_that_depends_on_a_replaced_migration_is_unapplied_with_it(
     books: Books,
 ) -> None:
+    """0002 and 0003 are applied and squashed, and "press" creates ``press_press``.
+
+    It depends on 0003 itself, so unapplying that drops its table too.
+    """
     apply_and_squash_0002_and_0003(books)
     write_press_migration(books, depends_on="0003_step")
     migrate()
