@@ -98,6 +98,7 @@ def test_advice_keeps_the_values(
     assert in_report.partition("help:")[2] == warning.partition("help:")[2]
 
     delete_listed_migrations(books, warning)
+    assert read_advised_option(warning) == {"db_column": old_column}
     advised = field_class(**options | changes | read_advised_option(warning))
     assert not find_warnings(makemigrations_replacing_old(books, state, new=advised))
     assert not find_warnings(run("check_migrations"), "probable-rename")
@@ -129,6 +130,7 @@ def test_advice_keeps_the_rows_of_a_many_to_many_field(books: Books) -> None:
     assert in_report.partition("help:")[2] == warning.partition("help:")[2]
 
     delete_listed_migrations(books, warning)
+    assert read_advised_option(warning) == {"db_table": "shop_book_old"}
     advised: Any = ManyToManyField(
         "shop.Shelf", blank=True, **read_advised_option(warning)
     )
@@ -162,6 +164,7 @@ def test_advice_after_the_pre_deploy_stage_keeps_the_values(books: Books) -> Non
     assert not find_warnings(rollback, "probable-rename")
     migrate("--rollback-to", old_release())
     delete_listed_migrations(books, output)
+    assert read_advised_option(output) == {"db_column": "old"}
     advised = TextField("Text", blank=True, **read_advised_option(output))
     makemigrations_replacing_old(books, state, new=advised)
     roll_out()
