@@ -191,7 +191,12 @@ def test_example_test_catches_mistakes_in_the_derive_recipe(
     edit: tuple[str, str],
     expected: str,
 ) -> None:
-    """Run the test in the manual's section "Test a data migration" with pytest."""
+    """Run the test in the manual's section "Test a data migration" with pytest.
+
+    The recipe derives ``cents`` from ``price``, with a ``save()`` method and a
+    backfill. The manual's test passes for the recipe as written, and fails if either is
+    broken.
+    """
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)  # Those are for this suite.
     new = releases.new
     model = dedent("""

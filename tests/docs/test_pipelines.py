@@ -103,7 +103,11 @@ def get_customer_columns(folder: Path) -> set[str]:
 def test_script_rolls_back_to_the_saved_release(
     tmp_path: Path, processes: ForkServer, platform: str, labels: bool
 ) -> None:
-    """The platform is simulated, and the file "live" names the release it's running."""
+    """The platform is simulated, and the file "live" names the release it's running.
+
+    The new release, which replaces the customer's phone with an email, is fully
+    deployed. The manual's script has to switch back and restore the old columns.
+    """
     shop = deploy_release_replacing_phone_with_email(
         tmp_path, processes, platform, labels=labels
     )

@@ -144,6 +144,10 @@ def test_entry_point_cancels_the_rollback_before_its_second_command(
 
 
 def test_post_deploy_work_piles_up(books: Books) -> None:
+    """Three releases each write a migration and only run ``migrate --pre-deploy``.
+
+    All three stay pending: "pages" remains, titles can repeat, and "total" is empty.
+    """
     books.deploy(
         pages=models.IntegerField(default=0), total=models.IntegerField(null=True)
     )
@@ -178,6 +182,10 @@ def test_post_deploy_work_piles_up(books: Books) -> None:
 def test_later_release_is_refused_until_the_live_one_catches_up(
     books: Books, operation: Any, code: str
 ) -> None:
+    """Three releases only ran ``migrate --pre-deploy``, and the fourth needs the rest.
+
+    It's accepted once ``migrate`` has been run from the third release's code.
+    """
     books.deploy(
         pages=models.IntegerField(default=0), total=models.IntegerField(null=True)
     )
@@ -202,6 +210,10 @@ def test_later_release_is_refused_until_the_live_one_catches_up(
 
 
 def test_one_migrate_catches_up_once_the_duplicate_is_gone(books: Books) -> None:
+    """Three releases each write a migration and only run ``migrate --pre-deploy``.
+
+    A second "Emma" then makes the postponed unique constraint fail until it's deleted.
+    """
     books.deploy(
         pages=models.IntegerField(default=0), total=models.IntegerField(null=True)
     )

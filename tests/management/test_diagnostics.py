@@ -65,6 +65,11 @@ def books(books: Books, monkeypatch: pytest.MonkeyPatch) -> Books:
 
 
 def test_terminal_wraps_the_lines_that_a_log_keeps_whole(books: Books) -> None:
+    """The terminal shows the whole "rename-field" report, wrapped at 80 columns.
+
+    Joining its wrapped lines gives the log's text, and ``migrate --pre-deploy`` prints
+    the same diagnostics.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
     write(books, 2, 'migrations.RenameField("book", "title", "name")')
@@ -196,6 +201,10 @@ def test_suggested_comment_silences_a_warning(books: Books) -> None:
     "choice", [0, 1], ids=["first-suggestion", "second-suggestion"]
 )
 def test_either_suggested_stage_resolves_the_warning(books: Books, choice: int) -> None:
+    """The SQL has no stage, so the warning suggests two ``stage = ...`` lines.
+
+    Paste one of them into the migration, and neither command has anything to report.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
     operation = 'migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql="")'

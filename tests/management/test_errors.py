@@ -79,6 +79,11 @@ def create_with_invalid_key(apps: Any, editor: Any) -> None:
 def test_failed_data_migration_gives_its_first_error(
     books: Books, code: Any, error: type[Exception], message: str
 ) -> None:
+    """The RunPython creates a book with a NULL title, or with ``id="one"``.
+
+    The second function swallows the IntegrityError and sends another query, whose own
+    failure mustn't hide the cause.
+    """
     books.deploy()
     books.insert(title="a")
     books.add(migrations.RunPython(code))

@@ -60,6 +60,7 @@ def test_json_has_the_same_warnings_as_the_text(
 
 
 def test_json_has_the_same_errors_as_the_text(books: Books) -> None:
+    """``run_failing_plan()`` runs ``migrate --plan``, and returns output and error."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
     books.add(migrations.RenameField("book", "title", "name"))
@@ -171,6 +172,7 @@ def test_check_migrations_reports_a_syntax_error_as_json(books: Books) -> None:
 def test_plan_reports_an_error_without_a_code_as_json(
     books: Books, settings: Any, arguments: list[str], status: int
 ) -> None:
+    """``migrate --plan`` fails, but still prints JSON, with no steps and one error."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
     settings.MIGRATION_RELEASE = "v1"

@@ -163,6 +163,9 @@ def test_failed_statement_is_retried_although_the_table_has_changed(
     """Duplicates make the migration fail. Someone deletes them and adds a column.
 
     That change must not be mistaken for the unique constraint having been created.
+
+    ``develop()`` writes the migrations: first ``Product`` with an integer "number", and
+    then the change that makes it unique. In the end, a duplicate is rejected.
     """
     state = develop(
         project, ProjectState(), {"Product.number": IntegerField(), "Product": {}}

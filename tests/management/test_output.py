@@ -220,6 +220,11 @@ def test_callback_of_the_project_prints_the_only_duration(
 def test_suggested_commands_finish_a_deployment_and_its_rollback(
     books: Books, operation: Any
 ) -> None:
+    """Run the command that each ``--pre-deploy`` suggests as the next step.
+
+    The deployment ends with the same database as Django's. The rollback restores the
+    original one, and ``--status`` then only suggests deploying again.
+    """
     books.deploy(code=char(null=True))
     before = snapshot()
     books.add(operation)
@@ -304,6 +309,10 @@ def test_next_command_finishes_migrating_backwards(books: Books) -> None:
 def test_next_command_restores_a_constraint_once_the_rows_are_corrected(
     books: Books,
 ) -> None:
+    """The row with -1 keeps the rollback from restoring the constraint.
+
+    Once it's deleted, the command that the rollback suggested restores the schema.
+    """
     positive = CheckConstraint(condition=Q(n__gt=0), name="positive")
     books.deploy(n=IntegerField(), options={"constraints": [positive]})
     before = snapshot()
@@ -319,6 +328,7 @@ def test_next_command_restores_a_constraint_once_the_rows_are_corrected(
 
 
 def test_next_command_finishes_the_other_apps(books: Books) -> None:
+    """``migrate press`` leaves shop's removal pending, and suggests what to run."""
     books.deploy(code=char())
     books.add(migrations.RemoveField("Book", "code"))
     books.project.add("press", "0001_empty", [])
@@ -330,6 +340,7 @@ def test_next_command_finishes_the_other_apps(books: Books) -> None:
 
 
 def test_backfill_names_the_next_command(books: Books) -> None:
+    """``backfill`` suggests ``migrate --pre-deploy``, and after that, ``migrate``."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     books.add(Backfill("book", "n", 1), atomic=False)

@@ -93,6 +93,7 @@ def test_declared_stage_explains_every_operation(books: Books) -> None:
 
 
 def test_postponed_dependency_is_the_reason(books: Books) -> None:
+    """0002 disallows NULL, so it's postponed, and the index in 0003 waits for it."""
     books.deploy(old=IntegerField(null=True), n=IntegerField(null=True))
     books.add(migrations.AlterField("Book", "n", IntegerField(default=0)))
     books.add(

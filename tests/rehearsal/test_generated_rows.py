@@ -202,6 +202,7 @@ def test_failure_on_generated_rows_can_be_ignored(books: Books) -> None:
 
 
 def test_registered_values_are_used_in_generated_rows(books: Books) -> None:
+    """The migration splits each address at its "@", which only these values have."""
     books.deploy(address=char())
     books.add(migrations.RunPython(split_email_addresses, migrations.RunPython.noop))
     books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
@@ -275,6 +276,11 @@ def test_prevented_deletion_is_found_among_many_relations(
 
 
 def test_new_key_with_do_nothing_is_only_a_warning(books: Books) -> None:
+    """The new model ``Loan`` and the unmanaged ``Report`` both refer to a book.
+
+    With DO_NOTHING, a loan prevents the book's deletion, which is new to the old
+    release.
+    """
     books.deploy()
     view = create_model_with(
         "Report", models.ForeignKey("shop.Book", models.DO_NOTHING)
@@ -292,6 +298,10 @@ def test_new_key_with_do_nothing_is_only_a_warning(books: Books) -> None:
 
 
 def test_existing_key_with_do_nothing_is_not_reported(books: Books) -> None:
+    """``Loan`` and the unmanaged ``Report`` are deployed, and both refer to a book.
+
+    A loan already prevents a book's deletion, so this release isn't to blame.
+    """
     books.deploy()
     view = create_model_with(
         "Report", models.ForeignKey("shop.Book", models.DO_NOTHING)
@@ -310,6 +320,7 @@ def test_existing_key_with_do_nothing_is_not_reported(books: Books) -> None:
 
 
 def test_required_field_with_none_as_its_default_gets_a_value(books: Books) -> None:
+    """Generated books need a name, since using the default would violate NOT NULL."""
     books.deploy(name=char(default=None))
     books.add(
         create_model_with("Loan", models.OneToOneField("shop.Book", models.CASCADE))

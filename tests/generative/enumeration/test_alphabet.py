@@ -98,6 +98,7 @@ def test_first_cases_are_a_fair_sample(case_names: list[str]) -> None:
 
 
 def test_each_name_in_the_regressions_file_is_a_case(case_names: list[str]) -> None:
+    """Each case that ``regressions.txt`` lists is still one that gets generated."""
     regressions = {name for name, _ in read_regressions()}
     # Only Django 6.1 and later have DB_CASCADE.
     if not hasattr(models, "DB_CASCADE"):

@@ -59,7 +59,12 @@ def all_examples(pytestconfig: pytest.Config) -> bool:
     "tables", ["small"] if VENDOR == "sqlite" else ["large", "small"]
 )
 def test_fixed_faults_stay_fixed(tables: str, all_examples: bool) -> None:
-    """Rerun the cases in ``regressions.txt``. A fault would make the command fail."""
+    """Rerun the cases in ``regressions.txt``. A fault would make the command fail.
+
+    A case is a small change to a model, which is deployed to populated tables and
+    compared with plain Django. ``run_enumeration()`` asserts that the exit status is 0.
+    By default, only the first three cases run.
+    """
     names = [
         name for name, vendors in read_regressions() if not vendors or VENDOR in vendors
     ]
@@ -73,17 +78,29 @@ def test_fixed_faults_stay_fixed(tables: str, all_examples: bool) -> None:
 @on_each_database
 @pytest.mark.parametrize("shard", [1, 2])
 def test_sample_has_no_fault(shard: int, all_examples: bool) -> None:
-    """Deploy one shard of all the cases. A fault would make the command fail."""
+    """Deploy one shard of all the cases. A fault would make the command fail.
+
+    A case is a small change to a model, which is deployed to populated tables and
+    compared with plain Django. There are about 20,000, so by default a shard has about
+    three. ``run_enumeration()`` asserts that the exit status is 0.
+    """
     count = SHARDS[VENDOR] if all_examples else 20_000 // QUICK_CASE_COUNT
     run_enumeration(f"--shard={shard}/{count}")
 
 
 @on_each_database
 def test_handwritten_examples_have_no_fault(all_examples: bool) -> None:
-    """Deploy three cases with handwritten migrations, comparing with plain Django."""
+    """Deploy three cases with handwritten migrations, comparing with plain Django.
+
+    The names select generated cases. A fault is a lost value, a broken release, or an
+    unexpected difference from Django. By default, only the first case runs.
+    """
     examples = [
+        # Remove an integer from the state, and drop its column a release later.
         "handwritten/django/int>forget_later_drop>alone",
+        # Move the Review model to another app, and add a field in the next file.
         "handwritten/django/review>move>add_in_next",
+        # Rename a model but not its table, and give a nullable integer a default.
         "renamed/django/int_null>rename_model>int_default",
     ]
     names = examples if all_examples else examples[:1]
@@ -99,9 +116,14 @@ def test_replaced_field_keeps_its_constraint_if_the_advice_is_followed() -> None
     """A new field takes over the name of one that has a unique constraint.
 
     The summary counts the cases with each outcome, so "In 2" means both.
+
+    ``run_enumeration()`` generates each named case, deploys it to populated tables, and
+    fails if the result lacks a constraint that the models declare.
     """
     names = [
+        # Convert a unique integer to text.
         "replaced/django/convert>unique>as_advised",
+        # Change the expression of a generated field that's unique with another field.
         "replaced/django/regenerate>pair_unique>as_advised",
     ]
 
@@ -115,11 +137,18 @@ def test_replacement_that_would_lose_a_constraint_is_refused() -> None:
     """A new field takes over the name of one that has a constraint or an index.
 
     The summary counts the cases with each outcome, so "In 3" means three of the four.
+
+    ``run_enumeration()`` generates each named case and tries to deploy it. Dropping the
+    old column would also drop the constraint or index, so each has to be stopped.
     """
     names = [
+        # Convert an integer to text, and leave its two-field unique constraint alone.
         "replaced/django/convert>pair_unique>keep",
+        # Convert it, removing its unique constraint midway and adding it at the end.
         "replaced/django/convert>unique>remove_midway",
+        # Change a generated field's expression, and leave its index alone.
         "replaced/django/regenerate>index>keep",
+        # Convert an integer to text, and leave unique_together alone.
         "replaced/django/convert>together>keep",
     ]
 
@@ -131,8 +160,14 @@ def test_replacement_that_would_lose_a_constraint_is_refused() -> None:
 
 @only_on_sqlite
 def test_refusal_is_listed_if_both_releases_work_with_django() -> None:
-    """Syzygy refuses both cases, but ``--refusals`` only lists the needless refusal."""
+    """Syzygy refuses both cases, but ``--refusals`` only lists the needless refusal.
+
+    Each name selects a generated case, whose handwritten migrations add one field and
+    remove a nullable integer.
+    """
+    # The field leaves the state first, and SQL drops its column a release later.
     safe = "handwritten/django/int_null>forget_later_drop>add_before"
+    # SQL drops the column at once, while the old release still uses it.
     unsafe = "handwritten/django/int_null>drop_with_state>add_before"
 
     output = run_enumeration(
@@ -146,7 +181,11 @@ def test_refusal_is_listed_if_both_releases_work_with_django() -> None:
 
 @only_on_sqlite
 def test_examples_have_their_operations(all_examples: bool) -> None:
-    """Each case listed as an example of an operation has it in its migration files."""
+    """Each case listed as an example of an operation has it in its migration files.
+
+    ``EXAMPLES_OF_OPERATIONS`` maps a name such as "AddField" to a generated case, and
+    ``--verbose`` prints that case's files. By default, only the first is checked.
+    """
     examples = list(EXAMPLES_OF_OPERATIONS.items())
     chosen = dict(examples if all_examples else examples[:1])
 
@@ -165,6 +204,9 @@ def test_run_resumes_from_saved_results_and_can_retry_their_faults(
     """The results file starts with a made-up fault for the first of two cases.
 
     A run resumes with the second case, and ``--failed`` then retries the first.
+
+    The cases add and remove an integer column's comment, and neither has a real fault.
+    Each run appends its results to the file.
     """
     names = ["pair/django/int>int_comment", "pair/django/int_comment>int"]
     fault = Finding("plain", Kind.ROWS, ["shop_book.f of row 105 is NULL, not 5"])

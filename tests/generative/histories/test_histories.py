@@ -66,7 +66,12 @@ def play_histories(*arguments: str) -> list[str]:
 
 
 def test_fixed_faults_stay_fixed(examples: Examples) -> None:
-    """Each history is a series of deployments, such as "add:back add:rolled_back"."""
+    """Each history is a series of deployments, such as "add:back add:rolled_back".
+
+    Each deployment is written as CHANGE:FATE. In that example, a release adds a field
+    and its code is switched back, and the next adds another and is rolled back. The
+    outcome "right" means that every command did what the pipeline expected.
+    """
     histories = examples.choose(REGRESSIONS, 4)
 
     *lines, _ = play_histories(*histories)
@@ -77,5 +82,9 @@ def test_fixed_faults_stay_fixed(examples: Examples) -> None:
 # Any skipif mark puts a test among each server's own, which CI samples more often.
 @pytest.mark.skipif(False, reason="It runs on each database.")
 def test_sample_has_no_fault() -> None:
-    """Play one shard of all the histories. A fault would make the command fail."""
+    """Play one shard of all the histories. A fault would make the command fail.
+
+    A history is a short series of deployments that complete, fail or are rolled back. A
+    fault is lost data, a live release that can't write, or a command that's stuck.
+    """
     play_histories(f"--shard=1/{SHARDS[VENDOR]}")

@@ -69,7 +69,11 @@ def get_changes(history: History) -> list[Change]:
     "seeds", SEED_BATCHES, ids=["batch_1", "batch_2", "batch_3", "batch_4"]
 )
 def test_fixed_seeds_have_no_fault(seeds: str, pytestconfig: pytest.Config) -> None:
-    """Each seed generates a series of deployments to compare with plain Django."""
+    """Each seed generates a series of deployments to compare with plain Django.
+
+    ``seeds`` is a comma-separated list, of which only the first runs by default.
+    ``max_impossible`` limits the histories that even plain Django can't play.
+    """
     if pytestconfig.getoption("all_examples"):
         assert_simulator_finds_no_fault("--seeds", seeds)
     else:
@@ -81,6 +85,7 @@ def test_fixed_seeds_have_no_fault(seeds: str, pytestconfig: pytest.Config) -> N
 @pytest.mark.slow
 @pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")
 def test_fixed_seeds_have_no_fault_with_partitions() -> None:
+    """Seeds 1 and 3 generate deployments, which run on partitioned tables."""
     assert_simulator_finds_no_fault("--seeds", "1,3", "--partitions")
 
 
@@ -106,6 +111,7 @@ def test_fixed_faults_stay_fixed(tmp_path: Path, vendor: str) -> None:
 
 
 def test_fixed_seeds_have_every_type_of_change() -> None:
+    """Between them, the seeds that CI runs generate each kind of change to a model."""
     histories = [
         generate_history(seed, list(Pipeline))
         for seed in parse_seeds(",".join(SEED_BATCHES))
@@ -118,6 +124,7 @@ def test_fixed_seeds_have_every_type_of_change() -> None:
 
 
 def test_history_survives_json() -> None:
+    """A history, a random series of deployments, is the same when saved and loaded."""
     for seed in range(20):
         history = generate_history(seed, list(Pipeline))
         assert load_history(json.loads(json.dumps(dump_history(history)))) == history
@@ -140,6 +147,7 @@ def test_history_survives_json() -> None:
 def test_command_error_is_classified_by_its_cause(
     cause: Exception | None, status: Status
 ) -> None:
+    """The simulator tells a deliberate refusal from a crash or a database error."""
     error = CommandError("Nothing was applied.")
     error.__cause__ = cause
 
