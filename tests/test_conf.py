@@ -118,6 +118,9 @@ def test_lock_timeout_has_a_default_for_each_database(settings: Any) -> None:
 def test_quorum_backend_is_built_from_a_path_or_a_dictionary(
     setting: str, settings: Any
 ) -> None:
+    """OrderedDict stands in for a backend class, so the result equals the keyword
+    arguments that it was built with.
+    """
     assert conf.get_quorum_backend() is None
 
     setattr(settings, setting, "collections.OrderedDict")

@@ -86,6 +86,10 @@ def copy_n_to_size(apps: Any, editor: Any) -> None:
 def test_making_a_new_field_with_a_default_unique_is_rejected(
     books: Books, rename: Rename
 ) -> None:
+    """Every row would get the same default, 0, which can't be unique. The result is the
+    same whether ``rename`` renames Book, "size", both, or neither. The table and the
+    column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -103,6 +107,10 @@ def test_making_a_new_field_with_a_default_unique_is_rejected(
 def test_unique_constraint_on_a_new_field_with_a_default_is_rejected(
     books: Books, rename: Rename
 ) -> None:
+    """Every row would get the same default, 0, which can't be unique. The result is the
+    same whether ``rename`` renames Book, "size", both, or neither. The table and the
+    column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -121,7 +129,11 @@ def test_unique_constraint_on_a_new_field_with_a_default_is_rejected(
 def test_backfill_of_a_new_field_with_a_default_is_rejected(
     books: Books, rename: Rename
 ) -> None:
-    """The default fills every row, so the backfill wouldn't find any NULLs."""
+    """The default fills every row, so the backfill wouldn't find any NULLs.
+
+    The result is the same whether ``rename`` renames Book, "size", both, or neither.
+    The table and the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -140,6 +152,10 @@ def test_backfill_of_a_new_field_with_a_default_is_rejected(
 def test_disallowing_null_in_a_new_field_without_a_backfill_is_rejected(
     books: Books, rename: Rename
 ) -> None:
+    """Nothing fills in "size" for the existing rows, so NOT NULL would fail. The result
+    is the same whether ``rename`` renames Book, "size", both, or neither. The table and
+    the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -156,6 +172,10 @@ def test_disallowing_null_in_a_new_field_without_a_backfill_is_rejected(
 def test_db_default_that_hides_rows_from_a_backfill_is_rejected(
     books: Books, rename: Rename
 ) -> None:
+    """The db_default would give the old release's new rows a 0, so the backfill, which
+    looks for NULLs, would skip them. The result is the same whether ``rename`` renames
+    Book, "size", both, or neither. The table and the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -175,6 +195,10 @@ def test_db_default_that_hides_rows_from_a_backfill_is_rejected(
 def test_disallowing_null_and_allowing_it_again_is_rejected(
     books: Books, rename: Rename
 ) -> None:
+    """NOT NULL has to wait until after the rollout, but the new release needs to write
+    NULL during it. The result is the same whether ``rename`` renames Book, "size",
+    both, or neither. The table and the column keep their names.
+    """
     size = IntegerField(null=True, db_column="size")
     books.deploy(options={"db_table": "shop_book"}, size=size)
     books.insert(title="a", size=1)
@@ -194,6 +218,10 @@ def test_disallowing_null_and_allowing_it_again_is_rejected(
 def test_disallowing_null_and_then_removing_the_field_is_rejected(
     books: Books, rename: Rename
 ) -> None:
+    """NOT NULL has to wait until after the rollout, but the new release needs to write
+    NULL during it. The result is the same whether ``rename`` renames Book, "size",
+    both, or neither. The table and the column keep their names.
+    """
     size = IntegerField(null=True, db_column="size")
     books.deploy(options={"db_table": "shop_book"}, size=size)
     books.insert(title="a", size=1)
@@ -211,6 +239,10 @@ def test_disallowing_null_and_then_removing_the_field_is_rejected(
 def test_copying_a_field_and_then_removing_it_is_rejected(
     books: Books, rename: Rename
 ) -> None:
+    """The copy runs before the rollout, so the drop would lose whatever the old release
+    writes to "size" afterward. The result is the same whether ``rename`` renames Book,
+    "size", both, or neither. The table and the column keep their names.
+    """
     size = IntegerField(null=True, db_column="size")
     books.deploy(options={"db_table": "shop_book"}, size=size)
     books.insert(title="a", size=1)
@@ -247,6 +279,9 @@ def test_adding_a_removed_field_back_to_a_renamed_model_is_rejected(
 def test_new_field_can_change_its_type_or_column(
     books: Books, rename: Rename, altered: Field
 ) -> None:
+    """The result is the same whether ``rename`` renames Book, "size", both, or neither.
+    The table and the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -273,6 +308,9 @@ def test_new_field_can_change_its_type_or_column(
 def test_new_field_can_disallow_null_after_a_backfill(
     books: Books, rename: Rename, required: Field
 ) -> None:
+    """The result is the same whether ``rename`` renames Book, "size", both, or neither.
+    The table and the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -295,6 +333,9 @@ def test_new_field_can_disallow_null_after_a_backfill(
 def test_check_constraint_on_a_new_field_is_added_before_the_rollout(
     books: Books, rename: Rename
 ) -> None:
+    """The result is the same whether ``rename`` renames Book, "size", both, or neither.
+    The table and the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -316,7 +357,11 @@ def test_check_constraint_on_a_new_field_is_added_before_the_rollout(
 def test_extending_unique_together_with_a_nullable_field_is_rejected(
     books: Books, rename: Rename
 ) -> None:
-    """The old release leaves the new column NULL, so it could insert duplicates."""
+    """The old release leaves the new column NULL, so it could insert duplicates.
+
+    The result is the same whether ``rename`` renames Book, "size", both, or neither.
+    The table and the column keep their names.
+    """
     options = {"db_table": "shop_book", "unique_together": {("title", "n")}}
     books.deploy(options=options, n=IntegerField(null=True))
     books.insert(title="a", n=1)
@@ -333,6 +378,10 @@ def test_extending_unique_together_with_a_nullable_field_is_rejected(
 def test_rows_that_a_data_migration_missed_are_reported(
     books: Books, rename: Rename
 ) -> None:
+    """The ``RunPython`` copies "n" to "size" before the rollout, so it misses the book
+    that the old release inserts later. The result is the same whether ``rename``
+    renames Book, "size", both, or neither. The table and the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -353,6 +402,9 @@ def test_rows_that_a_data_migration_missed_are_reported(
 def test_unique_together_is_enforced_while_a_rename_is_postponed(
     books: Books, rename: Rename
 ) -> None:
+    """The result is the same whether ``rename`` renames Book, "size", both, or neither.
+    The table and the column keep their names.
+    """
     options = {"db_table": "shop_book", "unique_together": {("title", "size")}}
     size = IntegerField(null=True, db_column="size")
     books.deploy(options=options, size=size)
@@ -376,7 +428,11 @@ def test_unique_together_is_enforced_while_a_rename_is_postponed(
 def test_field_can_be_omitted_while_its_rename_and_removal_are_postponed(
     books: Books, rename: Rename
 ) -> None:
-    """The backfill matches no rows. It's only there to postpone the rename."""
+    """The backfill matches no rows. It's only there to postpone the rename.
+
+    The result is the same whether ``rename`` renames Book, "size", both, or neither.
+    The table and the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, size=IntegerField(db_column="size"))
     books.insert(title="a", size=1)
     books.add(Backfill("book", "title", Value("x"), where=Q(id=0)), atomic=False)
@@ -395,6 +451,11 @@ def test_field_can_be_omitted_while_its_rename_and_removal_are_postponed(
 def test_temporary_default_is_dropped_by_a_rollback(
     books: Books, rename: Rename
 ) -> None:
+    """The column has a temporary database default of 7 during the rollout. After a
+    rollback and a second deployment, the schema has to match Django's. The result is
+    the same whether ``rename`` renames Book, "size", both, or neither. The table and
+    the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
@@ -419,7 +480,11 @@ def test_temporary_default_is_dropped_by_a_rollback(
 def test_unique_field_is_backfilled_before_the_next_migration(
     books: Books, rename: Rename
 ) -> None:
-    """The UPDATE would zero ``n`` in any row that didn't have its UUID yet."""
+    """The UPDATE would zero ``n`` in any row that didn't have its UUID yet.
+
+    The result is the same whether ``rename`` renames Book, "size", both, or neither.
+    The table and the column keep their names.
+    """
     books.deploy(options={"db_table": "shop_book"}, n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)

@@ -165,6 +165,9 @@ def test_makemigrations_says_what_a_cast_may_lose(
     detail: str,
     mentions_midnight: bool,
 ) -> None:
+    """``change_type()`` replaces the field ``a`` and runs ``makemigrations``, which
+    writes a conversion to the column "b".
+    """
     books.deploy(a=old)
 
     output = change_type(new, db_column="b")
@@ -185,6 +188,9 @@ def test_makemigrations_says_what_a_cast_may_lose(
 def test_makemigrations_does_not_warn_about_a_lossless_cast(
     books: Books, old: models.Field, new: models.Field, mentions_midnight: bool
 ) -> None:
+    """``change_type()`` replaces the field ``a`` and runs ``makemigrations``, which
+    writes a conversion to the column "b".
+    """
     books.deploy(a=old)
 
     output = change_type(new, db_column="b")
@@ -272,7 +278,11 @@ def test_postponed_constraint_is_announced_below_its_own_file(books: Books) -> N
 def test_generated_cast_is_rolled_back_after_an_interrupted_backfill(
     books: Books, null: bool
 ) -> None:
-    """Unlike a handwritten conversion, it also alters and renames the old field."""
+    """Unlike a handwritten conversion, it also alters and renames the old field.
+
+    ``change_type()`` replaces the field ``a`` and runs ``makemigrations``, which writes
+    a conversion to the column "b".
+    """
     books.deploy(a=models.IntegerField(null=null))
     books.insert(title="", a=7)
     books.insert(title="", a=8)
@@ -298,7 +308,11 @@ def test_generated_cast_is_rolled_back_after_an_interrupted_backfill(
 def test_interrupted_rollback_of_a_generated_cast_can_be_finished(
     books: Books, null: bool
 ) -> None:
-    """Ctrl-C interrupts the rollback while it's refilling the old column."""
+    """Ctrl-C interrupts the rollback while it's refilling the old column.
+
+    ``change_type()`` replaces the field ``a`` and runs ``makemigrations``, which writes
+    a conversion to the column "b".
+    """
     books.deploy(a=models.IntegerField(null=null))
     books.insert(title="", a=7)
     books.insert(title="", a=8)
@@ -341,6 +355,9 @@ def test_generated_cast_is_rolled_back_although_its_field_has_a_default(
 ) -> None:
     """A one-step rollback adds the old column back with its default in every row, and
     the real values have to replace it.
+
+    ``change_type()`` replaces the field ``a`` and runs ``makemigrations``, which writes
+    a conversion to the column "b".
     """
     books.deploy(a=old)
     books.insert(title="", a=7)

@@ -53,7 +53,11 @@ def makemigrations_for_day_as_datetime_in_column_moment() -> None:
 def test_conversion_is_written_and_deployed(
     books: Books, settings: Any, options: dict[str, Any]
 ) -> None:
-    """Dates are converted in UTC, whatever the project's time zone is."""
+    """Dates are converted in UTC, whatever the project's time zone is.
+
+    ``options`` gives Book an index or a constraint on "day". The generated migrations
+    remove it, and convert the dates to datetimes in the column "moment".
+    """
     settings.TIME_ZONE = "Asia/Tokyo"
     books.deploy(options=options, day=models.DateField())
     books.insert(title="a", day="2020-05-05")
@@ -75,6 +79,9 @@ def test_conversion_is_written_and_deployed(
 
 @each_index_or_constraint_on_day
 def test_conversion_is_rolled_back(books: Books, options: dict[str, Any]) -> None:
+    """``options`` gives Book an index or a constraint on "day". The generated
+    migrations remove it, and convert the dates to datetimes in the column "moment".
+    """
     books.deploy(options=options, day=models.DateField())
     books.insert(title="a", day="2020-05-05")
 

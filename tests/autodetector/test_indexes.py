@@ -47,6 +47,10 @@ def test_indexed_columns_during_the_rollout(
     """The old release has index i on a, index j on b and db_index on c. New indexes are
     added before the rollout and old ones are dropped after it, unless they're in the
     way: the name is reused, or the column's type changes.
+
+    ``changes`` is what ``makemigrations`` finds in the models, and
+    ``meta_indexes(i="a")`` stands for ``Meta.indexes`` with an index named "i" on the
+    field "a".
     """
     options = meta_indexes(i="a", j="b")
     books.deploy(options=options, a=char(), b=char(), c=char(db_index=True), d=char())

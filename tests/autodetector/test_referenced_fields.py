@@ -42,6 +42,10 @@ def create_model(name: str, **fields: models.Field) -> migrations.CreateModel:
 
 
 def test_field_of_a_many_to_many_target_is_converted(books: Books) -> None:
+    """``make_migrations()`` turns Book's integer field into a CharField in the column
+    "as_text", and runs ``makemigrations``. The relation involves Book but not "size",
+    so the conversion is allowed.
+    """
     books.deploy(size=models.IntegerField())
     books.insert(title="Emma", size=7)
     books.add(create_model("Reader", books=models.ManyToManyField("shop.Book")))
@@ -54,6 +58,10 @@ def test_field_of_a_many_to_many_target_is_converted(books: Books) -> None:
 
 
 def test_field_of_a_through_model_is_converted(books: Books) -> None:
+    """``make_migrations()`` turns Book's integer field into a CharField in the column
+    "as_text", and runs ``makemigrations``. The relation involves Book but not "size",
+    so the conversion is allowed.
+    """
     books.deploy(size=models.IntegerField())
     books.insert(title="Emma", size=7)
     books.add(
@@ -85,6 +93,10 @@ def test_field_of_a_through_model_is_converted(books: Books) -> None:
 def test_field_named_like_a_word_in_a_definition_is_converted(
     books: Books, name: str
 ) -> None:
+    """``make_migrations()`` turns Book's integer field into a CharField in the column
+    "as_text", and runs ``makemigrations``. The field's name appears in the source of
+    the index or the constraint, but neither refers to it.
+    """
     is_final = models.CheckConstraint(condition=~Q(title="draft"), name="draft")
     by_title = models.Index(fields=["title"], name="by_title")
     books.deploy(options={"indexes": [by_title], "constraints": [is_final]})
@@ -112,6 +124,9 @@ def test_field_named_like_a_word_in_a_definition_is_converted(
 def test_field_in_a_check_constraint_is_not_converted(
     books: Books, condition: Any
 ) -> None:
+    """``make_migrations()`` turns Book's integer field into a CharField in the column
+    "as_text", and runs ``makemigrations``.
+    """
     constraint = models.CheckConstraint(condition=condition, name="positive")
     books.add(
         create_model("Book"),
@@ -125,6 +140,9 @@ def test_field_in_a_check_constraint_is_not_converted(
 
 
 def test_target_of_a_foreign_key_is_not_converted(books: Books) -> None:
+    """``make_migrations()`` turns Book's integer field into a CharField in the column
+    "as_text", and runs ``makemigrations``.
+    """
     books.add(
         create_model("Book", size=models.IntegerField(unique=True)),
         create_model(
@@ -188,6 +206,10 @@ def test_advice_for_a_constrained_field_leads_to_the_recipe(
 
 
 def test_recipe_keeps_both_releases_from_writing_duplicates(books: Books) -> None:
+    """A handwritten migration follows "check_migrations --explain alter-type" to
+    convert the unique "size" to text in the column "as_text". Writing a second 7 has to
+    fail at every point of the deployment and its rollback.
+    """
     unique = models.UniqueConstraint(fields=["size"], name="one_size")
     books.deploy(size=models.IntegerField(null=True), options={"constraints": [unique]})
     books.insert(title="Emma", size=7)

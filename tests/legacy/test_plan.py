@@ -120,6 +120,10 @@ def test_stage_of_a_migration_follows_its_operations_or_its_declaration(
     postponed: bool | None,
     postponed_backward: bool | None,
 ) -> None:
+    """``postponed`` is whether the migration has to wait until after the rollout, and
+    ``postponed_backward`` is the same for unapplying it. ``None`` means that it has no
+    stage.
+    """
     migration = make_migration("0001", *operations, **attributes)
 
     assert plan.get_migration_stage(migration) is stage

@@ -46,6 +46,8 @@ def test_check_of_new_column_is_validated_online(
     """Each PositiveIntegerField's check is validated separately and named as in Django.
 
     That holds even if the usual name is taken or too long.
+
+    ``migrate_as_planned()`` runs ``migrate`` and returns the steps of its plan.
     """
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
@@ -147,6 +149,10 @@ def deploy_with_code_and_tags_removed_from_state(books: Books) -> None:
 
 
 def test_additions_overtake_sql_that_drops(books: Books) -> None:
+    """0001 and 0002 are applied. They leave the column "code" ("abc" in the only book)
+    and the tables shop_tag and shop_book_tags in the database, but not in any model.
+    0003 drops them after the rollout, and 0004 runs ahead of it.
+    """
     deploy_with_code_and_tags_removed_from_state(books)
     books.add(
         migrations.RunSQL(
@@ -169,6 +175,10 @@ def test_additions_overtake_sql_that_drops(books: Books) -> None:
 
 
 def test_rollback_keeps_the_column_of_an_overtaken_drop(books: Books) -> None:
+    """0001 and 0002 are applied. They leave the column "code" ("abc" in the only book)
+    and the tables shop_tag and shop_book_tags in the database, but not in any model.
+    0004 runs ahead of the drop, and unapplying it mustn't lose the column.
+    """
     deploy_with_code_and_tags_removed_from_state(books)
     books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN code"))
     books.add(
@@ -184,6 +194,9 @@ def test_rollback_keeps_the_column_of_an_overtaken_drop(books: Books) -> None:
 
 
 def test_addition_overtakes_sql_that_follows_a_postponed_drop(books: Books) -> None:
+    """0001 and 0002 are applied. They leave the column "code" ("abc" in the only book)
+    and the tables shop_tag and shop_book_tags in the database, but not in any model.
+    """
     deploy_with_code_and_tags_removed_from_state(books)
     books.add(migrations.RemoveField("Book", "n"))
     books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN code"))
@@ -234,6 +247,11 @@ def test_addition_overtakes_sql_that_follows_a_postponed_drop(books: Books) -> N
 def test_operation_that_may_depend_on_a_drop_does_not_overtake_it(
     books: Books, sql: str, operation: Any
 ) -> None:
+    """0001 and 0002 are applied. They leave the column "code" ("abc" in the only book)
+    and the tables shop_tag and shop_book_tags in the database, but not in any model.
+    0003 drops some of them after the rollout. 0004 is needed before it but can't safely
+    run first, so the deployment is refused.
+    """
     deploy_with_code_and_tags_removed_from_state(books)
     books.add(migrations.RunSQL(sql))
     books.add(operation)
@@ -337,7 +355,10 @@ def test_weaker_unique_constraint_replaces_the_old_one_at_once(
 def test_unique_constraint_that_the_old_release_may_violate_is_postponed(
     books: Books, old: UniqueConstraint, earlier: list[Any], new: UniqueConstraint
 ) -> None:
-    """The ``old`` constraint doesn't guarantee that the ``new`` one holds."""
+    """The ``old`` constraint doesn't guarantee that the ``new`` one holds.
+
+    ``earlier`` holds the operations of 0002, and 0003 adds the new constraint.
+    """
     books.deploy(n=IntegerField(null=True), options={"constraints": [old]})
     books.add(*earlier)
     books.add(migrations.AddConstraint("Book", new))
@@ -511,7 +532,11 @@ def test_check_that_null_satisfies_is_added_with_its_field(
 def test_check_that_the_old_release_may_violate_is_postponed(
     books: Books, field: Any, condition: Q, later: list[Any]
 ) -> None:
-    """The check rejects NULL, involves an old column, or sees a filled-in value."""
+    """The check rejects NULL, involves an old column, or sees a filled-in value.
+
+    0002 adds "size", 0003 adds a check with ``condition``, and 0004 has the ``later``
+    operations. The old release's INSERT has to keep working.
+    """
     books.deploy(n=IntegerField(null=True))
     books.add(migrations.AddField("Book", "size", field))
     books.add(add_book_check(condition))
@@ -893,7 +918,11 @@ def deploy_with_job_and_shelf(books: Books, *, extra: Any) -> None:
 def test_declared_deletion_overtakes_the_removal_of_an_unrelated_field(
     books: Books, field: Any
 ) -> None:
-    """0004 recreates Job before the rollout, while 0003's removal is postponed."""
+    """0004 recreates Job before the rollout, while 0003's removal is postponed.
+
+    0001 and 0002 are applied. They create Book, Shelf, and Job, and add the field
+    ``Book.extra``.
+    """
     deploy_with_job_and_shelf(books, extra=field)
     books.add(migrations.RemoveField("Book", "extra"))
     books.add(
@@ -930,6 +959,10 @@ def test_declared_deletion_overtakes_the_removal_of_an_unrelated_field(
 def test_declared_deletion_waits_for_a_field_that_refers_to_the_model(
     books: Books, field: Any
 ) -> None:
+    """0001 and 0002 are applied. They create Book, Shelf, and Job, and add the field
+    ``Book.extra``. That field refers to Job until the post-deploy 0003 removes it, so
+    0004 can't delete the model before the rollout.
+    """
     deploy_with_job_and_shelf(books, extra=field)
     books.add(
         migrations.RemoveField("Book", "extra"), migrations.RemoveField("Book", "title")
@@ -950,6 +983,10 @@ def test_declared_deletion_waits_for_a_field_that_refers_to_the_model(
 def test_declared_deletion_waits_for_a_relation_to_its_earlier_name(
     books: Books,
 ) -> None:
+    """0001 and 0002 are applied. They create Book, Shelf, and Job, and add the field
+    ``Book.extra``. That field refers to Job until the post-deploy 0003 removes it, so
+    0004 can't delete the model before the rollout.
+    """
     deploy_with_job_and_shelf(
         books, extra=refer("shop.Job", null=True, related_name="+")
     )
@@ -968,6 +1005,10 @@ def test_declared_deletion_waits_for_a_relation_to_its_earlier_name(
 
 
 def test_declared_deletion_waits_for_another_deletion(books: Books) -> None:
+    """0001 and 0002 are applied. They create Book, Shelf, and Job, and add the field
+    ``Book.extra``. Job refers to Shelf until the post-deploy 0003 deletes it, so 0004
+    can't delete Shelf before the rollout.
+    """
     deploy_with_job_and_shelf(books, extra=char(default=""))
     books.add(migrations.RemoveField("Book", "extra"), migrations.DeleteModel("Job"))
     books.add(
@@ -983,7 +1024,11 @@ def test_declared_deletion_waits_for_another_deletion(books: Books) -> None:
 def test_undeclared_deletion_that_is_applied_out_of_order_is_an_inconsistent_history(
     books: Books,
 ) -> None:
-    """Syzygy would never have run 0004 ahead of 0003, so Django's error is raised."""
+    """Syzygy would never have run 0004 ahead of 0003, so Django's error is raised.
+
+    0001 and 0002 are applied. They create Book, Shelf, and Job, and add the field
+    ``Book.extra``.
+    """
     deploy_with_job_and_shelf(books, extra=char(default=""))
     books.add(migrations.RemoveField("Book", "extra"))
     books.add(migrations.DeleteModel("Job"))

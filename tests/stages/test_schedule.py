@@ -133,6 +133,9 @@ def test_unique_constraint_that_is_not_implied_needs_the_post_deploy_stage(
     """The old release has unique constraints on "title" and on Lower("title").
 
     Neither one guarantees that it obeys the new constraint.
+
+    Each list of operations is a pending migration for the deployed model Book(title, n,
+    rank, shelf).
     """
     addition = migrations.AddConstraint("Book", constraint)
     schedule = schedule_pending(earlier, [addition])
@@ -248,6 +251,10 @@ def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
 def test_check_of_a_field_that_may_have_values_needs_the_post_deploy_stage(
     addition: Operation,
 ) -> None:
+    """Each list of operations is a pending migration for the deployed model Book(title,
+    n, rank, shelf). The check requires "size" to be NULL, but these additions may give
+    the old release's rows a value.
+    """
     check = add_book_check(Q(size__isnull=True))
     schedule = schedule_pending([addition], [check])
 
@@ -297,6 +304,10 @@ def test_new_field_of_another_model_does_not_count_for_a_check() -> None:
 def test_check_needs_the_post_deploy_stage_if_its_field_may_get_values_later(
     later: list[Operation | Stage],
 ) -> None:
+    """Each list of operations is a pending migration for the deployed model Book(title,
+    n, rank, shelf). The check requires "size" to be NULL, but ``later`` may give the
+    old release's rows a value.
+    """
     check = add_book_check(Q(size__isnull=True))
     schedule = schedule_pending(
         [migrations.AddField("Book", "size", IntegerField(null=True))], [check], later
@@ -362,7 +373,11 @@ def test_data_migration_is_postponed_with_a_restriction(restriction: Operation) 
 def test_data_migration_between_a_new_field_and_a_restriction_needs_a_declared_stage(
     restriction: Operation,
 ) -> None:
-    """It might fill in the new field or prepare the rows for the unique constraint."""
+    """It might fill in the new field or prepare the rows for the unique constraint.
+
+    Each list of operations is a pending migration for the deployed model Book(title, n,
+    rank, shelf).
+    """
     assert "doesn't declare a stage" in find_schedule_errors(
         [migrations.AddField("Book", "size", IntegerField(null=True))],
         [migrations.RunSQL("UPDATE shop_book SET n = n", ""), restriction],
@@ -373,6 +388,9 @@ def test_data_migration_between_a_new_field_and_a_restriction_needs_a_declared_s
 def test_new_field_becomes_required_in_the_stage_that_its_migration_declares(
     stage: Stage,
 ) -> None:
+    """A single pending migration declares ``stage``. It adds a nullable "size", runs an
+    UPDATE, and then makes the field NOT NULL.
+    """
     required = migrations.AlterField("Book", "size", IntegerField(default=0))
     schedule = schedule_pending(
         [
@@ -387,6 +405,9 @@ def test_new_field_becomes_required_in_the_stage_that_its_migration_declares(
 
 
 def test_field_that_neither_release_has_is_removed_before_the_rollout() -> None:
+    """Each list of operations is a pending migration for the deployed model Book(title,
+    n, rank, shelf).
+    """
     schedule = schedule_pending(
         [migrations.AddField("Book", "size", IntegerField(null=True))],
         [migrations.RemoveField("Book", "size")],
@@ -401,6 +422,9 @@ def test_field_that_neither_release_has_is_removed_before_the_rollout() -> None:
 def test_sql_that_drops_a_deployed_field_affects_the_old_release(
     earlier: PendingMigration,
 ) -> None:
+    """Book.n is deployed, and 0003 drops its column with SQL. The old release uses it
+    whether or not the pending 0002 (``earlier``) removes the field first.
+    """
     drop = migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN IF EXISTS n")
 
     verdict = schedule_pending(earlier, [drop]).verdicts["shop", "0003"]
@@ -501,6 +525,10 @@ def test_restriction_that_the_same_deployment_lifts_again_is_refused(
     """The first pending migration (0002) adds a restriction, and a later one lifts it.
 
     Only a plain constraint could be skipped instead.
+
+    Each inner list is a migration, along with any stage that it declares. In the
+    deployed Book, "title" is unique, "n" is nullable, "rank" has a db_default, and
+    "shelf" is a foreign key without a constraint.
     """
     assert "lifts a restriction that shop.0002" in find_schedule_errors(*pending)
 
@@ -516,7 +544,11 @@ def is_0002_skipped(graph: MigrationGraph, applied: list[tuple[str, str]]) -> bo
 
 
 def test_constraint_is_skipped_only_once_its_removal_is_applied() -> None:
-    """0002 adds a constraint, and 0003, which can run ahead of it, removes it."""
+    """0002 adds a constraint, and 0003, which can run ahead of it, removes it.
+
+    ``is_0002_skipped()`` returns whether 0002's operation is left out when it finally
+    runs, given the later migrations that are applied.
+    """
     graph = graph_with_pending(
         [
             migrations.AddConstraint(
@@ -531,7 +563,11 @@ def test_constraint_is_skipped_only_once_its_removal_is_applied() -> None:
 
 
 def test_foreign_key_is_skipped_only_if_its_constraint_is_removed() -> None:
-    """0002 adds the constraint to a foreign key, and 0003 has run ahead of it."""
+    """0002 adds the constraint to a foreign key, and 0003 has run ahead of it.
+
+    ``is_0002_skipped()`` returns whether 0002's operation is left out when it finally
+    runs, given the later migrations that are applied.
+    """
     constrain = migrations.AlterField("Book", "shelf", refer("shop.Shelf"))
     remove = migrations.AlterField(
         "Book", "shelf", refer("shop.Shelf", db_constraint=False)
@@ -587,7 +623,11 @@ def test_foreign_key_is_skipped_only_if_its_constraint_is_removed() -> None:
 def test_constraint_that_stays_is_not_skipped(
     addition: Operation, later: Operation
 ) -> None:
-    """0002 adds a constraint, and 0003 has run ahead of it but doesn't remove it."""
+    """0002 adds a constraint, and 0003 has run ahead of it but doesn't remove it.
+
+    ``is_0002_skipped()`` returns whether 0002's operation is left out when it finally
+    runs, given the later migrations that are applied.
+    """
     graph = graph_with_pending([addition], [later])
 
     assert not is_0002_skipped(graph, applied=[("shop", "0003")])
@@ -611,7 +651,11 @@ def test_constraint_is_not_skipped_for_its_namesake_in_another_app() -> None:
 
 
 def test_longer_column_is_postponed_with_its_dependency() -> None:
-    """Widening "title" from 20 characters can wait for a post-deploy migration."""
+    """Widening "title" from 20 characters can wait for a post-deploy migration.
+
+    Each list of operations is a pending migration for the deployed model Book(title, n,
+    rank, shelf).
+    """
     schedule = schedule_pending(
         [Stage.POST_DEPLOY, migrations.RunSQL("UPDATE shop_book SET n = n", "")],
         [migrations.AlterField("Book", "title", char(30))],
@@ -702,7 +746,12 @@ def test_longer_column_is_postponed_with_its_dependency() -> None:
 def test_migration_that_the_new_release_needs_is_refused_rather_than_postponed(
     pending: list[PendingMigration],
 ) -> None:
-    """The last migration has to run before the rollout, but 0002 has to run after."""
+    """The last migration has to run before the rollout, but 0002 has to run after.
+
+    Each inner list is a migration, along with any stage that it declares. In the
+    deployed Book, "title" is unique, "n" is nullable, "rank" has a db_default, and
+    "shelf" is a foreign key without a constraint.
+    """
     assert "It depends on shop.0002" in find_schedule_errors(*pending)
 
 
@@ -773,6 +822,9 @@ def test_deletion_in_a_split_migration_does_not_count_as_declared_pre_deploy(
 def test_table_or_column_name_of_the_old_release_cannot_be_reused(
     earlier: Operation, later: Operation, reason: str
 ) -> None:
+    """Shelf and Book.rank are deployed. One pending migration gives up the table's or
+    column's name and the next one takes it, while the old release is still using it.
+    """
     assert reason in find_schedule_errors([earlier], [later])
 
 
@@ -792,7 +844,11 @@ def test_table_or_column_name_of_the_old_release_cannot_be_reused(
 def test_early_deletion_overtakes_only_the_removal_of_an_unrelated_field(
     removal: Operation, stage: Stage, overtakes: bool
 ) -> None:
-    """0002 removes a field, and 0003 deletes Shelf, which Book.shelf refers to."""
+    """0002 removes a field, and 0003 deletes Shelf, which Book.shelf refers to.
+
+    ``stage`` is what 0003 declares. It overtakes the postponed 0002 if
+    ``find_blockers()`` finds nothing in its way.
+    """
     graph = graph_with_pending([removal], [stage, migrations.DeleteModel("Shelf")])
 
     blockers = find_blockers(graph, ("shop", "0003"), {("shop", "0002")})
@@ -804,7 +860,11 @@ def test_early_deletion_overtakes_only_the_removal_of_an_unrelated_field(
 def test_parent_is_not_renamed_before_its_child_is_deleted(
     model: str, overtakes: bool
 ) -> None:
-    """Novel is a proxy of Book, and its deletion in 0002 is postponed."""
+    """Novel is a proxy of Book, and its deletion in 0002 is postponed.
+
+    0003 can rename Shelf ahead of it, since ``find_blockers()`` finds nothing in the
+    way, but it can't rename Book.
+    """
     graph = graph_with_pending(
         [migrations.DeleteModel("Novel")], [migrations.RenameModel(model, "Other")]
     )
@@ -841,6 +901,10 @@ def test_early_constraint_is_refused_if_a_postponed_removal_would_drop_it(
     """Removing db_index makes Django drop every index on just that column.
 
     That includes a constraint that ran ahead of the removal.
+
+    Each list is a pending migration. ``addition`` makes Book unique on the given fields
+    or expressions, and it's only refused if that's a partial constraint on "shelf"
+    alone.
     """
     add_size = migrations.AddField("Book", "size", IntegerField(null=True))
     remove_index = migrations.AlterField(

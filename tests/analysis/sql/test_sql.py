@@ -255,6 +255,9 @@ def test_strings_and_comments_end_where_the_server_ends_them(
 ) -> None:
     """The first statement has tricky quotes or comments, but the script is still split
     at the right semicolon.
+
+    A mistake would make the second statement start too early or get swallowed by the
+    first.
     """
     _, second = parse(f"{first}; SELECT 'a;  b'", vendor)
     assert second.sql == "SELECT 'a;  b'"

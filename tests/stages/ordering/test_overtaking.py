@@ -41,6 +41,10 @@ def can_run_ahead(later: Operation, *, of: Operation) -> bool:
 def test_data_migration_overtakes_only_an_alteration_that_keeps_the_values(
     field: Field, expected: bool
 ) -> None:
+    """``expected`` is whether the UPDATE may run before an earlier, postponed
+    ``AlterField`` to ``field``. It can't if the alteration might change values or how
+    they compare.
+    """
     assert (
         can_run_ahead(
             migrations.RunSQL("UPDATE shop_book SET n = n"),
@@ -175,7 +179,11 @@ def run_sql(apps: Any, editor: Any) -> None:
 def test_only_operations_that_cannot_depend_on_a_drop_by_sql_overtake_it(
     later: Operation, expected: bool
 ) -> None:
-    """Nothing overtakes the same SQL in a subclass, which might do more than drop."""
+    """Nothing overtakes the same SQL in a subclass, which might do more than drop.
+
+    ``expected`` is whether ``later`` may run before the postponed drop of "size".
+    ``run_sql`` executes raw SQL, which might use that column.
+    """
     drop = "ALTER TABLE shop_shelf DROP COLUMN size"
 
     assert can_run_ahead(later, of=migrations.RunSQL(drop)) is expected

@@ -93,6 +93,8 @@ def test_generated_constraint_holds_during_the_rollout(
 
     The constraint ignores the old release's rows, so it's in place before the rollout.
     ``None`` stands for ``unique_together``.
+
+    ``develop()`` runs ``makemigrations`` for ``changes``.
     """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
@@ -170,6 +172,9 @@ def test_generated_constraint_holds_during_the_rollout(
 def test_constraint_that_the_old_release_can_violate_is_postponed(
     books: Books, field: Field, constraint: UniqueConstraint
 ) -> None:
+    """The old release omits "ref", but the constraint would still apply to its rows. It
+    has to wait until after the rollout, so neither INSERT raises an error.
+    """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
     books.add(migrations.AddField("book", "ref", field))
@@ -307,6 +312,10 @@ def test_constraint_that_shares_a_migration_with_a_drop_is_moved_as_advised(
 
 
 def test_constraint_that_follows_a_backfill_is_moved_as_advised(books: Books) -> None:
+    """The constraint in 0004 is stuck behind the post-deploy backfill, so the new
+    release could write duplicates during the rollout. Swapping the two migrations ends
+    the warning.
+    """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
     books.add(migrations.AddField("book", "ref", char(null=True)))
@@ -444,7 +453,12 @@ def deploy_two_books_with_author_and_reviews(books: Books) -> None:
 def test_same_word_in_another_app_does_not_postpone_the_constraint(
     books: Books, code: str, files: list[list[Any]]
 ) -> None:
-    """The other app's code mentions a "ref", but not the one on Book."""
+    """The other app's code mentions a "ref", but not the one on Book.
+
+    ``code`` is SQL or the body of a ``RunPython`` function, and runs pre-deploy in
+    "press". Each list in ``files`` is a migration in "shop". The constraint is enforced
+    before the rollout.
+    """
     deploy_two_books_with_author_and_reviews(books)
     for operations in files:
         books.add(*operations)
@@ -482,6 +496,10 @@ def test_same_word_in_another_app_does_not_postpone_the_constraint(
     ],
 )
 def test_fill_by_another_app_postpones_the_constraint(books: Books, code: str) -> None:
+    """A pre-deploy migration in "press" runs ``code``, which sets "ref" on the books
+    "a" and "b". The old release's updates could then violate the constraint, so it
+    waits.
+    """
     deploy_two_books_with_author_and_reviews(books)
     books.add(migrations.AddField("book", "ref", char(null=True)))
     books.add(
@@ -501,6 +519,9 @@ def test_fill_by_another_app_postpones_the_constraint(books: Books, code: str) -
 def test_fill_of_a_model_whose_name_is_read_from_the_database_postpones_the_constraint(
     books: Books,
 ) -> None:
+    """A pre-deploy migration in "press" sets "ref" on the books "a" and "b", although
+    its code never names Book. The constraint has to wait until after the rollout.
+    """
     deploy_two_books_with_author_and_reviews(books)
     execute("UPDATE press_author SET ref = 'shop.Book'")
     books.add(migrations.AddField("book", "ref", char(null=True)))
@@ -562,6 +583,9 @@ def test_fill_of_an_imported_model_postpones_the_constraint(books: Books) -> Non
 def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(
     books: Books, base: str
 ) -> None:
+    """A pre-deploy migration in "press" sets "ref" on both books through Novel, a proxy
+    of Book. The constraint has to wait until after the rollout.
+    """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
     execute("INSERT INTO shop_book (title) VALUES ('b')")
@@ -755,6 +779,9 @@ def test_sql_that_is_stricter_than_the_state_is_reported(
 def test_early_index_on_a_field_with_values_is_reported(
     books: Books, operations: list[Any]
 ) -> None:
+    """The old release's rows get a "ref" too, so it could violate a unique index that's
+    declared pre-deploy.
+    """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
     books.add(*operations, stage=Stage.PRE_DEPLOY)
@@ -809,7 +836,11 @@ def has_index_on_title() -> bool:
 def test_replaced_index_is_kept_for_the_old_release(
     books: Books, options: dict[str, Any], old_schema: dict[str, Any]
 ) -> None:
-    """One change replaces the index with a constraint on a new field."""
+    """One change replaces the index with a constraint on a new field.
+
+    ``make_migrations_for()`` runs ``makemigrations`` once for each dictionary of
+    changes to Book's fields and Meta options.
+    """
     books.deploy(**old_schema)
     books.insert(title="a")
     before = schema()
@@ -867,6 +898,9 @@ def test_replaced_index_that_is_removed_early_causes_a_warning(
     """The second ``makemigrations`` can't tell that the field is new.
 
     It puts the index's removal and the constraint in one file, which runs pre-deploy.
+
+    ``make_migrations_for()`` runs ``makemigrations`` once for each dictionary of
+    changes to Book's fields and Meta options.
     """
     books.deploy(**old_schema)
     books.insert(title="a")
@@ -896,7 +930,11 @@ def test_replaced_index_that_is_removed_early_causes_a_warning(
 def test_replaced_index_is_kept_if_a_later_migration_widens_its_field(
     books: Books,
 ) -> None:
-    """The constraint is on existing fields, so it and the index's removal wait."""
+    """The constraint is on existing fields, so it and the index's removal wait.
+
+    ``make_migrations_for()`` runs ``makemigrations`` once for each dictionary of
+    changes to Book's fields and Meta options.
+    """
     books.deploy(title=char(db_index=True), ref=char(null=True))
     options = {
         "constraints": [UniqueConstraint(fields=["title", "ref"], name="one_ref")]
@@ -915,6 +953,9 @@ def test_replaced_index_is_kept_if_a_later_migration_widens_its_field(
 def test_constraint_is_added_pre_deploy_even_if_an_old_field_is_shortened(
     books: Books,
 ) -> None:
+    """One run of ``makemigrations`` shortens "title", which has to wait, and adds "ref"
+    with a constraint. The constraint is already enforced after the pre-deploy stage.
+    """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
     options = {
@@ -930,7 +971,11 @@ def test_constraint_is_added_pre_deploy_even_if_an_old_field_is_shortened(
 
 
 def test_index_gives_way_to_a_constraint_of_the_same_name(books: Books) -> None:
-    """The index has to be removed first, so the warning doesn't suggest moving that."""
+    """The index has to be removed first, so the warning doesn't suggest moving that.
+
+    ``make_migrations_for()`` runs ``makemigrations`` once for each dictionary of
+    changes to Book's fields and Meta options.
+    """
     books.deploy(options={"indexes": [Index(fields=["title"], name="one_ref")]})
     options = {
         "indexes": [],
@@ -964,7 +1009,11 @@ def test_index_gives_way_to_a_constraint_of_the_same_name(books: Books) -> None:
 def test_removal_of_an_index_spares_the_constraint_on_its_column(
     books: Books, options: dict[str, Any]
 ) -> None:
-    """Removing db_index from "title" mustn't also drop its new unique constraint."""
+    """Removing db_index from "title" mustn't also drop its new unique constraint.
+
+    ``make_migrations_for()`` runs ``makemigrations`` once for each dictionary of
+    changes to Book's fields and Meta options.
+    """
     books.deploy(title=char(db_index=True))
     make_migrations_for(
         books, {"Book.ref": char(null=True)}, {"Book.title": char(), "Book": options}
@@ -978,6 +1027,9 @@ def test_removal_of_an_index_spares_the_constraint_on_its_column(
 
 
 def test_early_removal_of_an_index_is_moved_as_advised(books: Books) -> None:
+    """0003 runs pre-deploy for its constraint, so the old release would lose its index.
+    Moving the removal to a later migration keeps the index during the rollout.
+    """
     books.deploy(options={"indexes": [Index(fields=["title"], name="old")]})
     removal = migrations.RemoveIndex("book", "old")
     addition = migrations.AlterUniqueTogether("book", {("ref", "title")})
@@ -1048,7 +1100,11 @@ ADD_REF_AND_UNIQUE_TITLE_WHERE_REF_IS_1: dict[str, Any] = {
 def test_early_partial_constraint_outlasts_the_index_of_its_column(
     books: Books, steps: list[dict[str, Any]]
 ) -> None:
-    """The constraint holds after both stages, even though "title" is altered too."""
+    """The constraint holds after both stages, even though "title" is altered too.
+
+    ``make_migrations_for()`` runs ``makemigrations`` once for each dictionary of
+    changes to Book's fields and Meta options.
+    """
     books.deploy(title=char(db_index=True), note=IntegerField(null=True))
     make_migrations_for(books, *steps)
 
@@ -1065,7 +1121,11 @@ def test_early_partial_constraint_outlasts_the_index_of_its_column(
 def test_partial_constraint_waits_for_a_postponed_removal_as_advised(
     books: Books, more: dict[str, Any]
 ) -> None:
-    """The postponed removal of db_index would drop the constraint, so it goes first."""
+    """The postponed removal of db_index would drop the constraint, so it goes first.
+
+    ``make_migrations_for()`` runs ``makemigrations`` once for each dictionary of
+    changes to Book's fields and Meta options.
+    """
     books.deploy(title=char(db_index=True), note=IntegerField(null=True))
     make_migrations_for(
         books, {"Book.title": char(), **more}, ADD_REF_AND_UNIQUE_TITLE_WHERE_REF_IS_1
@@ -1092,6 +1152,9 @@ def test_only_a_constraint_on_the_plain_column_takes_its_index_away(
 
     So the index is removed early, with a warning, unless the constraint is on an
     expression.
+
+    In either case, something still indexes "title" during the rollout: the old index or
+    the new constraint.
     """
     books.deploy(title=char(db_index=True))
     constraint = UniqueConstraint(key, name="one_ref", condition=Q(ref="1"))
