@@ -853,7 +853,8 @@ def test_early_deletion_overtakes_only_the_removal_of_an_unrelated_field(
 
     blockers = find_blockers(graph, ("shop", "0003"), {("shop", "0002")})
 
-    assert (not blockers) == overtakes
+    can_run_first = not blockers
+    assert can_run_first == overtakes
 
 
 @pytest.mark.parametrize(("model", "overtakes"), [("Book", False), ("Shelf", True)])
@@ -871,7 +872,8 @@ def test_parent_is_not_renamed_before_its_child_is_deleted(
 
     blockers = find_blockers(graph, ("shop", "0003"), {("shop", "0002")})
 
-    assert (not blockers) == overtakes
+    can_run_first = not blockers
+    assert can_run_first == overtakes
 
 
 # Constraints that Django drops with the index of their column
