@@ -14,6 +14,7 @@ from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.steps.step import Step
 from syzygy.stages.ordering.split import get_graph_key, get_key
 from syzygy.utils import internals
+from syzygy.utils.output import format_database_options
 
 
 class OutcomeWatcher:
@@ -81,9 +82,10 @@ class OutcomeWatcher:
             )
         # A connection can be lost, and a callback can fail, after the commit.
         if errors.is_cancellation(error) or self._has_callbacks:
+            options = format_database_options(self.connection.alias)
             return (
                 f"{migration} was either {done} in full or not at all. Run "
-                '"showmigrations" to see which.'
+                f'"migrate --plan{options}" to see whether it\'s listed as pending.'
             )
         return f"{migration} wasn't {done}, and its transaction was rolled back."
 

@@ -141,7 +141,8 @@ def test_failure_after_the_commit_is_not_called_a_rollback(books: Books) -> None
     output = run("migrate", status=1)
 
     assert "shop.0002_notify was either applied in full or not at all" in output
-    assert "[X] 0002_notify" in run("showmigrations")
+    assert 'Run "migrate --plan" to see' in output
+    assert "0002_notify" not in run("migrate", "--plan")
 
 
 @only_postgresql
@@ -154,6 +155,20 @@ def test_lost_connection_leaves_the_outcome_open(books: Books) -> None:
     output = run("migrate", status=1)
 
     assert "shop.0002_lost was either applied in full or not at all" in output
+    assert "shop.0002_lost" in run("migrate", "--plan")
+
+
+@only_postgresql
+def test_open_outcome_is_looked_up_in_the_database_that_failed(books: Books) -> None:
+    books.deploy()
+    books.add(
+        migrations.RunSQL("SELECT pg_terminate_backend(pg_backend_pid())"), name="lost"
+    )
+
+    output = run("migrate", "--database", "other", status=1)
+
+    assert 'Run "migrate --plan --database other" to see' in output
+    assert "shop.0002_lost" in run("migrate", "--plan", "--database", "other")
 
 
 @only_mysql
