@@ -14,7 +14,6 @@ from tests.support.clusters import Clusters
 from tests.support.databases import create_database, drop_database, empty_database
 from tests.support.processes import ForkServer, fork_server
 from tests.support.project import Project
-from tests.support.sampling import Examples
 
 if TYPE_CHECKING:
     from tests.support.books import Books
@@ -45,14 +44,6 @@ def database(_databases: None, django_db_blocker: Any) -> Iterator[None]:
             empty_database(alias)
         yield
         connections.close_all()
-
-
-@pytest.fixture
-def examples(request: pytest.FixtureRequest) -> Examples:
-    """Choose the same random examples on every run, or all with ``--all-examples``."""
-    if request.config.getoption("all_examples"):
-        return Examples()
-    return Examples(seed=request.node.name)
 
 
 @pytest.fixture(scope="session")

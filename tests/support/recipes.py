@@ -21,7 +21,6 @@ from tests.support import ROOT
 from tests.support.books import Books
 from tests.support.commands import migrate, run
 from tests.support.example_shop import find_blocks
-from tests.support.sampling import Examples
 
 PAGE = (ROOT / "docs" / "data-migrations.rst").read_text()
 [IMPORTS] = [code for _, _, code in find_blocks(PAGE) if "import Stage" in code]
@@ -181,14 +180,12 @@ class RecipeDeployment:
         books: Books,
         recipe: Recipe,
         turns: int,
-        examples: Examples | None = None,
         alias: str = "default",
     ) -> None:
         self.alias = alias
         self.project = books.project
         self.recipe = recipe
         self.turns = turns
-        self.examples = examples or Examples()
         self.names: list[str] = []
         self.ledger: dict[int, object] = {}
         self.latest_keys = range(100)  # On PostgreSQL, a seeded row gets one of these.
@@ -249,7 +246,6 @@ class RecipeDeployment:
         """Let ``leaving`` write, run ``migrate``, then let both releases take turns."""
         turns = self.turns if self.recipe.has_writes_during_rollout else 0
         sequences = list(make_sequences(1 + turns, self.recipe.values))
-        sequences = self.examples.choose(sequences, count=10)
         start = self.latest_keys.stop + 1  # A seeded row may have taken the next key.
         keys = self.latest_keys = range(start, start + len(sequences))
         writes = [

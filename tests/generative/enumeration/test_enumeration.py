@@ -22,8 +22,6 @@ pytestmark = pytest.mark.slow
 
 # How many shards to divide the cases into, so that one takes about twenty seconds.
 SHARDS = {"sqlite": 500, "postgresql": 1500, "mysql": 4000}
-# Roughly how many cases a test runs without --all-examples.
-QUICK_CASE_COUNT = 3
 
 
 only_on_sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="It needs no server.")
@@ -49,53 +47,42 @@ def select_cases(names: Iterable[str]) -> str:
     return f"--only={'|'.join(names)}"
 
 
-@pytest.fixture
-def all_examples(pytestconfig: pytest.Config) -> bool:
-    return bool(pytestconfig.getoption("all_examples"))
-
-
 @on_each_database
 @pytest.mark.parametrize(
     "tables", ["small"] if VENDOR == "sqlite" else ["large", "small"]
 )
-def test_fixed_faults_stay_fixed(tables: str, all_examples: bool) -> None:
+def test_fixed_faults_stay_fixed(tables: str) -> None:
     """Rerun the cases in ``regressions.txt``. A fault would make the command fail.
 
     A case is a small change to a model, which is deployed to populated tables and
     compared with plain Django. ``run_enumeration()`` asserts that the exit status is 0.
-    By default, only the first three cases run.
     """
     names = [
         name for name, vendors in read_regressions() if not vendors or VENDOR in vendors
     ]
 
-    run_enumeration(
-        select_cases(names if all_examples else names[:QUICK_CASE_COUNT]),
-        f"--tables={tables}",
-    )
+    run_enumeration(select_cases(names), f"--tables={tables}")
 
 
 @on_each_database
 @pytest.mark.parametrize("shard", [1, 2])
-def test_sample_has_no_fault(shard: int, all_examples: bool) -> None:
+def test_sample_has_no_fault(shard: int) -> None:
     """Deploy one shard of all the cases. A fault would make the command fail.
 
     A case is a small change to a model, which is deployed to populated tables and
-    compared with plain Django. There are about 20,000, so by default a shard has about
-    three. ``run_enumeration()`` asserts that the exit status is 0.
+    compared with plain Django. ``run_enumeration()`` asserts that the exit status is 0.
     """
-    count = SHARDS[VENDOR] if all_examples else 20_000 // QUICK_CASE_COUNT
-    run_enumeration(f"--shard={shard}/{count}")
+    run_enumeration(f"--shard={shard}/{SHARDS[VENDOR]}")
 
 
 @on_each_database
-def test_handwritten_examples_have_no_fault(all_examples: bool) -> None:
+def test_handwritten_examples_have_no_fault() -> None:
     """Deploy three cases with handwritten migrations, comparing with plain Django.
 
     The names select generated cases. A fault is a lost value, a broken release, or an
-    unexpected difference from Django. By default, only the first case runs.
+    unexpected difference from Django.
     """
-    examples = [
+    names = [
         # Remove an integer from the state, and drop its column a release later.
         "handwritten/django/int>forget_later_drop>alone",
         # Move the Review model to another app, and add a field in the next file.
@@ -103,7 +90,6 @@ def test_handwritten_examples_have_no_fault(all_examples: bool) -> None:
         # Rename a model but not its table, and give a nullable integer a default.
         "renamed/django/int_null>rename_model>int_default",
     ]
-    names = examples if all_examples else examples[:1]
 
     output = run_enumeration(select_cases(names))
 
@@ -180,20 +166,17 @@ def test_refusal_is_listed_if_both_releases_work_with_django() -> None:
 
 
 @only_on_sqlite
-def test_examples_have_their_operations(all_examples: bool) -> None:
+def test_examples_have_their_operations() -> None:
     """Each case listed as an example of an operation has it in its migration files.
 
     ``EXAMPLES_OF_OPERATIONS`` maps a name such as "AddField" to a generated case, and
-    ``--verbose`` prints that case's files. By default, only the first is checked.
+    ``--verbose`` prints that case's files.
     """
-    examples = list(EXAMPLES_OF_OPERATIONS.items())
-    chosen = dict(examples if all_examples else examples[:1])
-
     output = run_enumeration(
-        select_cases(chosen.values()), "--verbose", "--no-rollbacks"
+        select_cases(EXAMPLES_OF_OPERATIONS.values()), "--verbose", "--no-rollbacks"
     )
 
-    for operation in chosen:
+    for operation in EXAMPLES_OF_OPERATIONS:
         assert f"migrations.{operation}(" in output
 
 

@@ -10,7 +10,6 @@ import pytest
 
 from tests.settings import VENDOR
 from tests.support import ROOT
-from tests.support.sampling import Examples
 
 pytestmark = pytest.mark.slow
 
@@ -65,18 +64,16 @@ def play_histories(*arguments: str) -> list[str]:
     return process.stdout.splitlines()
 
 
-def test_fixed_faults_stay_fixed(examples: Examples) -> None:
+def test_fixed_faults_stay_fixed() -> None:
     """Each history is a series of deployments, such as "add:back add:rolled_back".
 
     Each deployment is written as CHANGE:FATE. In that example, a release adds a field
     and its code is switched back, and the next adds another and is rolled back. The
     outcome "right" means that every command did what the pipeline expected.
     """
-    histories = examples.choose(REGRESSIONS, 4)
+    *lines, _ = play_histories(*REGRESSIONS)
 
-    *lines, _ = play_histories(*histories)
-
-    assert lines == [f"{history}: right." for history in histories]
+    assert lines == [f"{history}: right." for history in REGRESSIONS]
 
 
 # Any skipif mark puts a test among each server's own, which CI samples more often.

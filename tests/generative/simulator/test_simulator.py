@@ -41,7 +41,7 @@ REGRESSIONS = Path(__file__).with_name("regressions.jsonl")
 SEED_BATCHES = ["1,18,84,255,1252", "94,39,61,305,2", "6,28,91,43,3877", "68,16,70,989"]
 
 
-def assert_simulator_finds_no_fault(*arguments: str, max_impossible: int = 2) -> None:
+def assert_simulator_finds_no_fault(*arguments: str) -> None:
     """Run the simulator in a new process, since it configures Django itself."""
     command = [sys.executable, "-m", "tests.generative.simulator", *arguments]
     process = subprocess.run(
@@ -49,9 +49,7 @@ def assert_simulator_finds_no_fault(*arguments: str, max_impossible: int = 2) ->
     )
     assert process.returncode == 0, process.stdout + process.stderr
     # A history that plain Django can't play proves little.
-    assert process.stdout.count(Outcome.IMPOSSIBLE.name) <= max_impossible, (
-        process.stdout
-    )
+    assert process.stdout.count(Outcome.IMPOSSIBLE.name) <= 2, process.stdout
 
 
 def get_changes(history: History) -> list[Change]:
@@ -68,18 +66,9 @@ def get_changes(history: History) -> list[Change]:
 @pytest.mark.parametrize(
     "seeds", SEED_BATCHES, ids=["batch_1", "batch_2", "batch_3", "batch_4"]
 )
-def test_fixed_seeds_have_no_fault(seeds: str, pytestconfig: pytest.Config) -> None:
-    """Each seed generates a series of deployments to compare with plain Django.
-
-    ``seeds`` is a comma-separated list, of which only the first runs by default.
-    ``max_impossible`` limits the histories that even plain Django can't play.
-    """
-    if pytestconfig.getoption("all_examples"):
-        assert_simulator_finds_no_fault("--seeds", seeds)
-    else:
-        assert_simulator_finds_no_fault(
-            "--seeds", seeds.partition(",")[0], max_impossible=0
-        )
+def test_fixed_seeds_have_no_fault(seeds: str) -> None:
+    """Each seed generates a series of deployments to compare with plain Django."""
+    assert_simulator_finds_no_fault("--seeds", seeds)
 
 
 @pytest.mark.slow

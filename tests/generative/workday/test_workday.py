@@ -10,14 +10,9 @@ from tests.support import ROOT
 pytestmark = pytest.mark.slow
 
 
-def test_day_is_the_same_with_and_without_syzygy(pytestconfig: pytest.Config) -> None:
+def test_day_is_the_same_with_and_without_syzygy() -> None:
     """Each seed generates a day of a developer's commands, which is played twice."""
-    command = [sys.executable, "-m", "tests.generative.workday"]
-    seeds = ["0", "3"]
-    if not pytestconfig.getoption("all_examples"):
-        seeds = ["0"]
-        command += ["--activities", "6"]
-    command += ["--seeds", ",".join(seeds)]
+    command = [sys.executable, "-m", "tests.generative.workday", "--seeds", "0,3"]
 
     process = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, check=False
@@ -25,4 +20,4 @@ def test_day_is_the_same_with_and_without_syzygy(pytestconfig: pytest.Config) ->
 
     assert process.returncode == 0, process.stdout + process.stderr
     # A day that plain Django can't finish proves little.
-    assert process.stdout.endswith(f": {len(seeds)} ok\n"), process.stdout
+    assert process.stdout.endswith(": 2 ok\n"), process.stdout

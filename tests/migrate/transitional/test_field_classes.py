@@ -26,7 +26,6 @@ from tests.support.marks import is_mariadb
 from tests.support.planned import recording_ddl
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
-from tests.support.sampling import Examples
 from tests.support.schema import snapshot
 from tests.support.sql import execute
 
@@ -251,9 +250,7 @@ def test_each_class_has_a_sample() -> None:
 
 
 @pytest.mark.parametrize("change", FIELD_CHANGES)
-def test_pre_deploy_leaves_nothing_to_do(
-    project: Project, examples: Examples, change: str
-) -> None:
+def test_pre_deploy_leaves_nothing_to_do(project: Project, change: str) -> None:
     """Make one change, such as "required", to a field of each class that allows it.
 
     ``make_old`` and ``make_new`` build each release's field of Product: for "required",
@@ -264,8 +261,6 @@ def test_pre_deploy_leaves_nothing_to_do(
     if change == "unique-with-null" and is_mariadb():
         # Django loses these columns' CHECK, whereas a temporary change keeps it.
         samples = [each for each in samples if not each.name.startswith("positive")]
-    # On SQLite, the time grows with the square of the number of fields.
-    samples = examples.choose(samples, count=6)
     old_fields = {sample.name: make_old(sample) for sample in samples}
     both = BothReleases(project, old_fields, rows=[])
     both.develop(*get_operations_between(samples, make_old, make_new))
