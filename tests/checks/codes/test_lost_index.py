@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from textwrap import dedent
 from typing import Any
 
 import pytest
@@ -16,9 +17,12 @@ from syzygy.operations import ConvertFields
 from tests.support.books import Books
 from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import find_codes, refused_with
+from tests.support.fields import refer
 from tests.support.marks import only_postgresql
+from tests.support.pasting import paste_into_migration
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sources import write
 from tests.support.sql import applied, column
 
 INDEX_ON_TITLE_AND_SIZE = models.Index(fields=["title", "size"], name="by_size")
@@ -92,7 +96,7 @@ def test_conversion_that_leaves_a_definition_behind_is_rejected(
     with refused_with("lost-index"):
         migrate("--pre-deploy")
 
-    assert "lost already uses this name" in report
+    assert "lost used this name before this field did" in report
     assert schema() == before
 
 
@@ -437,6 +441,65 @@ def test_plain_migrate_is_refused_too(books: Books) -> None:
 
     assert schema() == before
     assert column("size") == [3]
+
+
+def test_plain_migrate_says_how_to_catch_up_on_a_repaired_history(books: Books) -> None:
+    """Production lost the index in 0002 and got it back in 0003. A laptop is behind."""
+    books.deploy(
+        size=models.IntegerField(db_column="a"),
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
+    )
+    books.insert(title="Emma", a=3)
+    books.add(
+        migrations.RenameField("book", "size", "old_size"),
+        migrations.AddField("book", "size", models.IntegerField(null=True)),
+    )
+    books.add(
+        migrations.RemoveIndex("book", "by_size"),
+        migrations.AddIndex("book", INDEX_ON_TITLE_AND_SIZE),
+    )
+
+    refusal = run("migrate", status=1)
+    paste_into_migration(books, "0002_step", "# syzygy: ignore[lost-index]")
+    migrate()
+
+    assert "If this migration has already been deployed" in refusal
+    assert "# syzygy: ignore[lost-index]" in refusal
+    assert find_indexed_columns("by_size") == ["title", "size"]
+    books.assert_same_as_django()
+
+
+def test_plain_migrate_ignores_migrations_after_its_target(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.AddField("book", "size", models.IntegerField(null=True)))
+    books.add(migrations.RemoveField("book", "never_existed"))
+
+    migrate("shop", "0002")
+
+    assert applied() == ["0001", "0002"]
+
+
+def test_plain_migrate_allows_relations_to_apps_without_migrations(
+    books: Books, settings: Any
+) -> None:
+    """A custom operation renders the models, so it needs the "sessions" app's too."""
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "django.contrib.sessions"]
+    settings.MIGRATION_MODULES = {**books.project.packages, "sessions": None}
+    books.deploy(session=refer("sessions.Session", db_constraint=False))
+    write(
+        books,
+        2,
+        'RenderModels(""), migrations.RenameField("book", "title", "name")',
+        head=dedent("""
+            class RenderModels(migrations.RunSQL):
+                def state_forwards(self, app_label, state):
+                    state.apps.get_model("shop", "Book")
+        """),
+    )
+
+    migrate()
+
+    assert books.column_names() == {"id", "name", "session_id"}
 
 
 def test_deployment_that_has_begun_can_be_finished(books: Books) -> None:
