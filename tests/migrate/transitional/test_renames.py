@@ -124,6 +124,25 @@ def test_third_party_rename_runs_in_the_fallback_stage(
 
 
 @pytest.mark.usefixtures("as_third_party_app")
+def test_third_party_rename_is_not_split_off_without_a_fallback(
+    books: Books, settings: Any
+) -> None:
+    """The other two operations need both stages, but that doesn't excuse the rename."""
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
+    books.deploy(n=IntegerField(), code=char())
+    books.add(
+        migrations.AddField("Book", "pages", IntegerField(null=True)),
+        migrations.RenameField("Book", "n", "size"),
+        migrations.RemoveField("Book", "code"),
+    )
+
+    with pytest.raises(CommandError, match="no stage is safe"):
+        migrate("--pre-deploy")
+
+    assert books.column_names() == {"id", "title", "n", "code"}
+
+
+@pytest.mark.usefixtures("as_third_party_app")
 def test_third_party_rename_does_not_advance_a_removal(books: Books) -> None:
     books.deploy(n=IntegerField(), code=char())
     books.insert(title="a", n=1, code="x")
