@@ -432,6 +432,28 @@ def test_deployment_completes_after_its_failed_migration_is_replaced(
     assert "database is up to date" in migrate("--status")
 
 
+def test_unapplying_another_app_does_not_end_an_emptied_deployment(
+    books: Books,
+) -> None:
+    """The second deployment loses its only migration, but it's still in progress."""
+    books.deploy(code=char())
+    books.project.add("press", "0001_initial", [])
+    migrate()
+    books.add(migrations.RemoveField("Book", "code"))
+    migrate("--pre-deploy")
+    books.add(
+        migrations.RunSQL("SELECT nonsense", ""), name="fails", stage=Stage.PRE_DEPLOY
+    )
+    with pytest.raises(CommandError, match="nonsense"):
+        migrate("--pre-deploy")
+    books.delete("0003_fails")
+    migrate("--pre-deploy")
+
+    migrate("press", "zero")
+
+    assert read_deployment_statuses() == ["complete", "expanded", "expanded"]
+
+
 def test_deploying_again_cancels_an_unfinished_rollback(books: Books) -> None:
     """The deployment returns to "expanded", which is its status between the stages."""
     books.deploy()
