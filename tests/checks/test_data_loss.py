@@ -300,7 +300,7 @@ def test_backfill_of_a_foreign_key_counts_for_its_column(books: Books) -> None:
     assert "To find" not in output
 
 
-def test_constraint_that_is_only_in_the_state_is_not_said_to_stop_migrate(
+def test_constraint_that_is_only_in_the_state_is_not_said_to_fail(
     books: Books,
 ) -> None:
     books.deploy(pages=models.IntegerField(null=True))
@@ -319,11 +319,11 @@ def test_constraint_that_is_only_in_the_state_is_not_said_to_stop_migrate(
 
     for output in (plan, pre_deploy):
         assert "note: Existing rows may violate" in output
-        assert "stop" not in output
+        assert "will fail" not in output
 
 
 @only_postgresql
-def test_constraint_that_is_not_validated_is_not_said_to_stop_migrate(
+def test_constraint_that_is_not_validated_is_not_said_to_fail(
     books: Books,
 ) -> None:
     # This module requires psycopg.
@@ -341,7 +341,7 @@ def test_constraint_that_is_not_validated_is_not_said_to_stop_migrate(
 
     for output in (plan, pre_deploy):
         assert "note: Existing rows may violate" in output
-        assert "stop" not in output
+        assert "will fail" not in output
 
 
 def test_rounded_values_are_not_said_to_stop_migrate(books: Books) -> None:
