@@ -8,6 +8,11 @@ from django.db import connections
 
 from tests.settings import VENDOR
 
+_FIND_SCHEMAS = """
+    SELECT quote_ident(nspname) FROM pg_namespace
+    WHERE nspname !~ '^pg_' AND nspname <> 'information_schema'
+"""
+
 
 def create_database(alias: str) -> None:
     """Create an empty database, dropping the existing one if there is one."""
@@ -32,8 +37,11 @@ def drop_database(alias: str) -> None:
 
 
 def empty_database(alias: str) -> None:
+    """Drop all the tables, along with any PostgreSQL schemas that a test created."""
     if VENDOR == "postgresql":  # Recreating the database takes four times as long.
         with connections[alias].cursor() as cursor:
-            cursor.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+            cursor.execute(_FIND_SCHEMAS)
+            schemas = ", ".join(name for (name,) in cursor.fetchall())
+            cursor.execute(f"DROP SCHEMA {schemas} CASCADE; CREATE SCHEMA public")
     else:
         create_database(alias)
