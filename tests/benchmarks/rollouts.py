@@ -30,7 +30,7 @@ from tests.support.postgresql import temporary_database
 from tests.support.servers import database_server
 
 SINCE = date(2023, 1, 1)
-# The measured ratio is about 2.5. A wider margin would hide a regression.
+# The measured ratio is about 2.7. A wider margin would hide a regression.
 LIMIT = 2.9
 STAGED_DATABASE = DATABASES["default"]["NAME"]
 PLAIN_DATABASE = f"{STAGED_DATABASE}_plain"

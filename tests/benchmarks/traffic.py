@@ -1,6 +1,6 @@
 """Measure how long writes to a busy table wait while a release's migrations run.
 
-This takes about ten minutes, and the machine should otherwise be idle. To run only part
+This takes a few minutes, and the machine should otherwise be idle. To run only part
 of it, pass "syzygy" or "plain", and "idle" or "long" (which adds a long transaction).
 On PostgreSQL, pass "partitioned" to give the large table ten partitions.
 """
