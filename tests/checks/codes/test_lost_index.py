@@ -6,7 +6,7 @@ from textwrap import dedent
 from typing import Any
 
 import pytest
-from django.db import connection, migrations, models
+from django.db import IntegrityError, connection, migrations, models
 from django.db.migrations.operations.base import Operation
 from django.db.models import F, Q
 from django.db.models.functions import Abs, Cast
@@ -18,12 +18,12 @@ from tests.support.books import Books
 from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import find_codes, refused_with
 from tests.support.fields import refer
-from tests.support.marks import only_postgresql
+from tests.support.marks import only_postgresql, only_servers
 from tests.support.pasting import paste_into_migration
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import write
-from tests.support.sql import applied, column
+from tests.support.sql import applied, column, execute
 
 INDEX_ON_TITLE_AND_SIZE = models.Index(fields=["title", "size"], name="by_size")
 
@@ -467,6 +467,54 @@ def test_plain_migrate_says_how_to_catch_up_on_a_repaired_history(books: Books) 
     assert "# syzygy: ignore[lost-index]" in refusal
     assert find_indexed_columns("by_size") == ["title", "size"]
     books.assert_same_as_django()
+
+
+@only_servers
+def test_constraint_that_is_gone_is_restored_as_explained(books: Books) -> None:
+    """A deployed conversion dropped the constraint along with the old column."""
+    unique = models.UniqueConstraint(fields=["size"], name="one_size")
+    books.deploy(size=models.IntegerField(null=True), options={"constraints": [unique]})
+    books.insert(title="Emma", size=3)
+    books.add(*convert_size_to_text(), ignore="lost-index")
+    roll_out()
+    assert not [line for line in schema() if "one_size" in line]
+    books.add(
+        migrations.SeparateDatabaseAndState(
+            state_operations=[migrations.RemoveConstraint("book", "one_size")]
+        ),
+        migrations.AddConstraint("book", unique),
+    )
+
+    run("check_migrations")
+    roll_out()
+
+    assert find_indexed_columns("one_size") == ["size_char"]
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_book (title, size_char) VALUES ('Copy', '3')")
+    assert column("size_char") == ["3"]
+
+
+@only_servers
+def test_index_that_is_gone_is_restored_as_explained(books: Books) -> None:
+    """A deployed conversion dropped the index along with the old column."""
+    index = models.Index(fields=["size"], name="by_size")
+    books.deploy(size=models.IntegerField(null=True), options={"indexes": [index]})
+    books.insert(title="Emma", size=3)
+    books.add(*convert_size_to_text(), ignore="lost-index")
+    roll_out()
+    assert not [line for line in schema() if "by_size" in line]
+    books.add(
+        migrations.SeparateDatabaseAndState(
+            state_operations=[migrations.RemoveIndex("book", "by_size")]
+        ),
+        migrations.AddIndex("book", index),
+    )
+
+    run("check_migrations")
+    roll_out()
+
+    assert find_indexed_columns("by_size") == ["size_char"]
+    assert column("size_char") == ["3"]
 
 
 def test_plain_migrate_ignores_migrations_after_its_target(books: Books) -> None:
