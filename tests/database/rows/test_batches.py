@@ -25,7 +25,7 @@ from django.db.models import (
 )
 
 from syzygy.database.backends import get_backend
-from syzygy.database.rows import backfills
+from syzygy.database.rows import backfills, batches
 from syzygy.operations import Backfill, ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import Books, seven
@@ -383,6 +383,29 @@ def test_rows_do_not_share_a_related_object(books: Books) -> None:
 def increment_shelf_without_saving(book: Any) -> int:
     book.shelf.taken += 1
     return int(book.shelf.taken)
+
+
+def test_large_batch_in_which_each_row_has_its_own_related_object(books: Books) -> None:
+    """One batch has 1,100 books, and each is on the shelf that has the same ID."""
+    books.deploy(*["'a', NULL"] * 1100, n=IntegerField(null=True))
+    key = IntegerField(primary_key=True)
+    books.add(
+        migrations.CreateModel("Shelf", [("id", key), ("taken", IntegerField())]),
+        migrations.AddField(
+            "Book", "shelf", ForeignKey("shop.Shelf", CASCADE, null=True)
+        ),
+    )
+    migrate()
+    execute("INSERT INTO shop_shelf SELECT id, id FROM shop_book")
+    execute("UPDATE shop_book SET shelf_id = id")
+    books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 1100)
+    books.add(
+        Backfill("Book", "n", from_row=increment_shelf_without_saving), atomic=False
+    )
+
+    migrate()
+
+    assert column("n") == [book_id + 1 for book_id in column("id")]
 
 
 def append_key_to_shared_list(book: Any) -> list[int]:

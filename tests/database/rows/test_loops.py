@@ -184,21 +184,48 @@ def test_batches_add_up_to_the_queryset(six_books: Any, name: str) -> None:
     assert seen == expected
 
 
-def test_composite_primary_key(books: Books) -> None:
+@pytest.fixture
+def many_pages(books: Books) -> Any:
+    """Return the manager of 1,100 pages of "Emma", which have a composite primary key.
+
+    They have no words yet, and the batches are as large as they can be.
+    """
     books.deploy()
+    books.insert(id=1, title="Emma")
     fields: list[Any] = [
         ("pk", models.CompositePrimaryKey("volume", "number")),
         ("volume", models.IntegerField()),
         ("number", models.IntegerField()),
         ("words", models.IntegerField(default=0)),
+        ("book", models.ForeignKey("shop.Book", models.CASCADE, default=1)),
     ]
     books.add(migrations.CreateModel("Page", fields))
     migrate()
     pages = get_model("Page").objects
     pages.bulk_create(pages.model(volume=key % 3, number=key) for key in range(1100))
     books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 1000)
+    return pages
 
-    for_each_batch(pages.filter(words=0), lambda batch: batch.update(words=7))
+
+def test_composite_primary_key(many_pages: Any) -> None:
+    sizes = []
+
+    for_each_batch(
+        many_pages.filter(words=0), lambda batch: sizes.append(batch.update(words=7))
+    )
+
+    assert sizes == [1000, 100]
+    assert query("SELECT DISTINCT words FROM shop_page") == [(7,)]
+
+
+def test_batch_of_composite_keys_works_in_nested_subqueries(many_pages: Any) -> None:
+    """The join makes ``update()`` put a second subquery around the batch."""
+
+    def finish(batch: Any) -> None:
+        pages = many_pages.filter(book__title="Emma", number__in=batch.values("number"))
+        pages.update(words=F("words") + 7)
+
+    for_each_batch(many_pages.filter(words=0), finish)
 
     assert query("SELECT DISTINCT words FROM shop_page") == [(7,)]
 
