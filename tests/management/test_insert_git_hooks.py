@@ -14,6 +14,7 @@ from tests.support.commands import run
 from tests.support.diagnostics import find_places
 from tests.support.plugin import require_program
 from tests.support.project import Project
+from tests.support.repository import commit, git
 
 GIT_IDENTITY = ("-c", "user.name=x", "-c", "user.email=x@example.com")
 
@@ -23,8 +24,6 @@ def repository(project: Project, monkeypatch: pytest.MonkeyPatch) -> Project:
     """Create a Git repository with an uncommitted migration that adds Product."""
     require_program("git")
     monkeypatch.chdir(project.folder)
-    for key in [key for key in os.environ if key.startswith("GIT_")]:
-        monkeypatch.delenv(key)
     subprocess.run(["git", "init", "--quiet"], check=True)
     project.add(
         "shop",
@@ -166,6 +165,109 @@ def test_hook_that_is_not_a_shell_script_is_left_alone(repository: Project) -> N
         run("insert_git_hooks")
 
     assert hook.read_text() == "#!/usr/bin/env python3\n"
+
+
+def test_global_hooks_folder_is_left_alone(
+    repository: Project,
+    tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    home = tmp_path_factory.mktemp("home")
+    (home / ".gitconfig").write_text("[core]\nhooksPath = ~/hooks\n")
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.delenv("GIT_CONFIG_GLOBAL")
+
+    error = run("insert_git_hooks", status=1)
+
+    assert f"{home}/hooks/commit-msg is outside this repository" in error
+    assert not (home / "hooks").exists()
+    assert not Path(".git/hooks/commit-msg").exists()
+
+
+def test_link_to_a_shared_hook_is_left_alone(
+    repository: Project, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    shared_hook = tmp_path_factory.mktemp("dotfiles") / "commit-msg"
+    shared_hook.write_text("#!/bin/sh\n")
+    Path(".git/hooks/commit-msg").symlink_to(shared_hook)
+
+    error = run("insert_git_hooks", status=1)
+
+    assert f"{shared_hook} is outside this repository" in error
+    assert shared_hook.read_text() == "#!/bin/sh\n"
+
+
+@pytest.mark.slow
+def test_command_that_is_advised_for_a_shared_folder_works_in_a_hook(
+    repository: Project, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    commit()
+    shared_hook = tmp_path_factory.mktemp("hooks") / "commit-msg"
+    git("config", "core.hooksPath", str(shared_hook.parent))
+
+    error = run("insert_git_hooks", status=1)
+    _, command = error.split("but only in this repository: ")
+    shared_hook.write_text(
+        f"#!/bin/sh\nif [ . -ef '{repository.folder}' ]; then\n{command}fi\n"
+    )
+    shared_hook.chmod(0o755)
+
+    repository.add(
+        "shop", "0002_add", [migrations.AddField("Product", "n", models.IntegerField())]
+    )
+    assert try_commit(repository, "Add").returncode == 0
+    repository.add(
+        "shop", "0003_rename", [migrations.RenameModel("Product", "Article")]
+    )
+    refused = try_commit(repository, "Rename")
+    assert refused.returncode == 1
+    assert find_places(refused.stderr, "error", "rename-model")
+
+
+@pytest.mark.parametrize("folder", [".", "subfolder"])
+def test_hooks_folder_in_the_work_tree_gets_the_hook(
+    repository: Project, folder: str
+) -> None:
+    git("config", "core.hooksPath", ".githooks")
+    Path("subfolder").mkdir()
+    os.chdir(folder)
+
+    run("insert_git_hooks")
+
+    assert (
+        "check_migrations" in (repository.folder / ".githooks/commit-msg").read_text()
+    )
+
+
+@pytest.mark.parametrize("hooks_folder", [".git/hooks", ".githooks"])
+def test_linked_work_tree_adds_the_hook_to_the_main_one(
+    repository: Project, tmp_path_factory: pytest.TempPathFactory, hooks_folder: str
+) -> None:
+    hooks = repository.folder / hooks_folder
+    git("config", "core.hooksPath", str(hooks))
+    commit()
+    linked_tree = tmp_path_factory.mktemp("linked")
+    git("worktree", "add", str(linked_tree))
+    os.chdir(linked_tree)
+
+    run("insert_git_hooks")
+
+    assert "check_migrations" in (hooks / "commit-msg").read_text()
+
+
+@pytest.mark.parametrize("is_in_work_tree", [False, True])
+def test_repository_with_a_separate_git_folder_gets_the_hook(
+    repository: Project, tmp_path_factory: pytest.TempPathFactory, is_in_work_tree: bool
+) -> None:
+    """As in a submodule, ".git" is a file that names the real folder."""
+    git_folder = tmp_path_factory.mktemp("modules") / "shop"
+    git("init", "--separate-git-dir", str(git_folder))
+    hooks = (repository.folder if is_in_work_tree else git_folder) / "hooks"
+    git("config", "core.hooksPath", str(hooks))
+
+    run("insert_git_hooks")
+
+    assert "check_migrations" in (hooks / "commit-msg").read_text()
 
 
 def test_folder_outside_a_repository_is_an_error(

@@ -47,6 +47,12 @@ class Command(SyzygyCommand):
         """Write the hook, preserving any other commands that are already in it."""
         hook = _find_hook()
         command = _get_check_command()
+        if not _is_in_repository(hook):
+            raise CommandError(
+                f"{hook.resolve()} is outside this repository, so other repositories "
+                "may use it too. Nothing was changed. To add the check by hand, have "
+                f"that hook run this command, but only in this repository: {command}"
+            )
         shebang, _, other_commands = _read_hook(hook).partition("\n")
         if not re.match(r"#!.*sh\b", shebang):
             raise CommandError(
@@ -65,6 +71,20 @@ def _find_hook() -> Path:
     """Return the path of the commit-msg hook, which may not exist yet."""
     output = run_git("rev-parse", "--git-path", "hooks/commit-msg")
     return Path(output.rstrip("\n"))
+
+
+def _is_in_repository(hook: Path) -> bool:
+    """Return whether a hook belongs to this repository alone.
+
+    Either ``core.hooksPath`` or a symbolic link can put it in a shared folder instead.
+    """
+    output = run_git("rev-parse", "--git-common-dir")
+    git_folder = Path(output.rstrip("\n")).resolve()
+    folders = [git_folder, top_level().resolve()]
+    if git_folder.name == ".git":
+        # A linked work tree may use a hook that's kept in the main one.
+        folders.append(git_folder.parent)
+    return any(hook.resolve().is_relative_to(folder) for folder in folders)
 
 
 def _read_hook(hook: Path) -> str:
