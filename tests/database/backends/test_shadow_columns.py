@@ -480,6 +480,36 @@ def test_shadow_column_that_may_be_out_of_date_does_not_replace_its_column(
 
 
 @only_postgresql
+def test_shadow_column_that_missed_a_null_is_out_of_date(books: Books) -> None:
+    """After the backfill, someone empties the sync trigger's function and erases a 2.
+
+    The shadow column still has that value, so a swap would bring it back.
+    """
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
+
+    def erase_without_trigger() -> None:
+        [name] = find_sync_triggers()
+        with other_session() as client:
+            client(
+                f"CREATE OR REPLACE FUNCTION {name}() RETURNS trigger "
+                "LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'"
+            )
+            client("UPDATE shop_book SET n = NULL WHERE id = 2")
+
+    interference = before_statement(".*IS NOT DISTINCT FROM", erase_without_trigger)
+
+    with interference, refused_with("shadow-column-differs") as error:
+        migrate("--pre-deploy")
+
+    assert 'In row 2 of "shop_book", "n" doesn\'t match' in str(error.value)
+    assert column("n") == [1, None]
+
+
+@only_postgresql
 @pytest.mark.parametrize(
     "sql",
     [

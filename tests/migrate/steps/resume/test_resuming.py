@@ -1564,7 +1564,7 @@ def test_forged_progress_blocks_changes_to_every_table(
     "name",
     ["apply shop.0009_other", "unapply shop.0001_step", "alter a temporary change"],
 )
-def test_signature_is_valid_only_for_its_migration(books: Books, name: str) -> None:
+def test_relabeled_progress_runs_nothing(books: Books, name: str) -> None:
     """Relabeling the progress as another step's doesn't get its CREATE INDEX to run."""
     books.deploy(sequel=refer("shop.Book", db_column="sequel"))
     books.insert(id=1, title="a", sequel=1)
@@ -1581,6 +1581,39 @@ def test_signature_is_valid_only_for_its_migration(books: Books, name: str) -> N
         migrate("shop", "0001")
 
     assert not any("by_field" in line for line in schema())
+
+
+@pytest.mark.parametrize(
+    "relabeling",
+    [
+        "column_name = 'apply shop.0002_copy'",
+        "column_name = 'apply shop.0002_copy', migration = '0002_copy'",
+    ],
+    ids=["name", "name-and-owner"],
+)
+def test_signature_is_valid_only_for_its_migration(
+    books: Books, relabeling: str
+) -> None:
+    """The interrupted migration is replaced by a copy, which is given its progress.
+
+    Their operations are the same, so only the signature can tell them apart.
+    """
+    books.deploy()
+    books.insert(title="a")
+    books.add(create_link_model_with_index(), name="original")
+    with before("CREATE INDEX", cancel):
+        run("migrate", status=1)
+    books.delete("0002_original")
+    books.add(create_link_model_with_index(), name="copy")
+
+    execute(
+        f"UPDATE syzygy_temporary_change SET {relabeling} "
+        "WHERE kind = 'unfinished statement'"
+    )
+
+    with assert_no_changes(), refused_with("not-resumed") as error:
+        migrate()
+    assert "untrusted" in str(error.value)
 
 
 def test_signature_has_the_salt_of_earlier_versions(books: Books) -> None:
