@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-latest
     permissions: {contents: read}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with: {persist-credentials: false}
       - name: Check the tag against the version
         run: |
@@ -24,7 +24,7 @@ jobs:
             exit 1
           fi
       - run: git archive --prefix=source/ --output=source.tar HEAD
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with: {name: source, path: source.tar, if-no-files-found: error}
 
   # The build runs code from PyPI, so it doesn't have access to the repository.
@@ -33,12 +33,12 @@ jobs:
     runs-on: ubuntu-latest
     permissions: {}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with: {name: source}
       - run: tar -xf source.tar
       - run: python3 -m venv venv && venv/bin/pip install -q build
       - run: venv/bin/python -m build --outdir dist source
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with: {name: dist, path: dist, if-no-files-found: error}
 
   # This is the only job with write access, so it doesn't run any code from the project or from PyPI.
@@ -47,7 +47,7 @@ jobs:
     runs-on: ubuntu-latest
     permissions: {contents: write}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with: {name: dist, path: dist}
       - name: Create the release
         env:
