@@ -121,6 +121,7 @@ RENAMING_OPERATIONS = [
 OBSOLETE_OPERATIONS = {"AlterIndexTogether"}  # Deprecated before Django 5.1.
 
 
+@pytest.mark.long_kill
 def test_every_django_operation_survives_being_killed(
     project: Project, database: None
 ) -> None:

@@ -25,7 +25,7 @@ SHARDS = {"sqlite": 500, "postgresql": 1500, "mysql": 4000}
 
 
 only_on_sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="It needs no server.")
-# Any skipif mark puts a test among each server's own, which CI samples more often.
+# Any skipif mark puts a test among each server's own, which CI runs more often.
 on_each_database = pytest.mark.skipif(False, reason="It runs on each database.")
 
 

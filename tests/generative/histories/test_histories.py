@@ -76,7 +76,7 @@ def test_fixed_faults_stay_fixed() -> None:
     assert lines == [f"{history}: right." for history in REGRESSIONS]
 
 
-# Any skipif mark puts a test among each server's own, which CI samples more often.
+# Any skipif mark puts a test among each server's own, which CI runs more often.
 @pytest.mark.skipif(False, reason="It runs on each database.")
 def test_sample_has_no_fault() -> None:
     """Play one shard of all the histories. A fault would make the command fail.

@@ -262,7 +262,10 @@ def finish(arguments: list[str], killer: Killer) -> str:
 @pytest.mark.parametrize(
     ("name", "size"),
     [(name, "small") for name in SCENARIOS]
-    + [(name, "large") for name in LARGE_TABLE_SCENARIOS],
+    + [
+        pytest.param(name, "large", marks=pytest.mark.long_kill)
+        for name in LARGE_TABLE_SCENARIOS
+    ],
 )
 def test_killed_migration_has_the_same_result_as_an_uninterrupted_one(
     books: Books, name: str, size: str
