@@ -1036,3 +1036,22 @@ def test_undeclared_deletion_that_is_applied_out_of_order_is_an_inconsistent_his
 
     with pytest.raises(CommandError, match="is applied before its dependency"):
         migrate()
+
+
+# Names of tables and targets
+
+
+def test_empty_db_table_stands_for_the_default_name(books: Books) -> None:
+    books.deploy("'Emma'")
+    books.add(
+        migrations.CreateModel("Tag", [ID_FIELD], {"db_table": ""}),
+        migrations.AddField("Book", "tags", ManyToManyField("shop.Tag", db_table="")),
+    )
+
+    run("check", "--tag", "syzygy")
+    migrate("--pre-deploy")
+
+    execute("INSERT INTO shop_tag (id) VALUES (1)")
+    execute("INSERT INTO shop_book_tags (book_id, tag_id) VALUES (1, 1)")
+    migrate()
+    books.assert_same_as_django()
