@@ -24,9 +24,10 @@ from syzygy import Stage
 from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import Books
-from tests.support.changes import develop
+from tests.support.changes import changed, develop
 from tests.support.commands import migrate, run
 from tests.support.fields import char, refer
+from tests.support.makemigrations import make
 from tests.support.marks import only_mysql, only_postgresql, only_servers
 from tests.support.planned import migrate_as_planned
 from tests.support.rollbacks import old_release
@@ -1055,3 +1056,45 @@ def test_empty_db_table_stands_for_the_default_name(books: Books) -> None:
     execute("INSERT INTO shop_book_tags (book_id, tag_id) VALUES (1, 1)")
     migrate()
     books.assert_same_as_django()
+
+
+def deploy_author_and_proxy(books: Books, fields: dict[str, Any]) -> ProjectState:
+    """Deploy Author, its proxy Staff, Editor, and then ``fields``."""
+    models = develop(
+        books.project,
+        ProjectState(),
+        [
+            migrations.CreateModel("Author", [ID_FIELD]),
+            migrations.CreateModel("Editor", [ID_FIELD]),
+            migrations.CreateModel("Staff", [], {"proxy": True}, ("shop.author",)),
+        ],
+    )
+    models = develop(books.project, models, fields)
+    migrate()
+    return models
+
+
+def test_foreign_key_can_move_from_a_deleted_proxy_to_its_model(books: Books) -> None:
+    old = deploy_author_and_proxy(books, {"Book.by": refer("shop.Staff")})
+    new = changed(old, {"Staff": None, "Book.by": refer("shop.Author")})
+
+    make(books.project, new)
+    run("check", "--tag", "syzygy")
+    migrate("--pre-deploy")
+
+    staff = old.apps.get_model("shop", "Staff").objects.create()
+    old.apps.get_model("shop", "Book").objects.create(by=staff)
+    author = new.apps.get_model("shop", "Author").objects.create()
+    new.apps.get_model("shop", "Book").objects.create(by=author)
+    migrate()
+    assert column("by_id") == [staff.pk, author.pk]
+
+
+def test_foreign_key_cannot_move_from_a_deleted_proxy_to_another_table(
+    books: Books,
+) -> None:
+    old = deploy_author_and_proxy(books, {"Book.by": refer("shop.Staff")})
+    new = changed(old, {"Staff": None, "Book.by": refer("shop.Editor")})
+
+    with pytest.raises(CommandError, match="alter-target"):
+        make(books.project, new)
