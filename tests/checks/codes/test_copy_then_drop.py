@@ -142,6 +142,12 @@ def formats_message(apps, editor):
     for values in books(apps).values_list("pk", flat=True):
         print(f"Book {values}")
 
+SELECT_TITLES = "/* Not SELECT * FROM shop_book. */ SELECT title FROM shop_book"
+UNUSED = "SELECT * FROM shop_book"
+
+def executes_harmless_constant(apps, editor):
+    editor.execute(SELECT_TITLES)
+
 @transaction.atomic
 @transaction.atomic(
     savepoint=False,
@@ -231,6 +237,22 @@ def takes_all_models(apps, editor):
 
 def calls_procedure(apps, editor):
     editor.execute("CALL move()")
+
+ARCHIVE = "INSERT INTO archive SELECT * FROM shop_book"
+STATEMENTS = ["DELETE FROM archive", ARCHIVE]
+
+def executes_constant(apps, editor):
+    editor.execute(ARCHIVE)
+
+def executes_list(apps, editor):
+    for sql in STATEMENTS:
+        editor.execute(sql)
+
+def executes_after_comment(apps, editor):
+    editor.execute("-- Keep a copy.\\nINSERT INTO archive SELECT * FROM shop_book")
+
+def executes_after_block_comment(apps, editor):
+    editor.execute("/* Keep\\na copy. */ CALL move()")
 
 def imports_by_name(apps, editor):
     __import__("moving").move(apps)
@@ -703,6 +725,7 @@ def test_setting_does_not_hide_a_copy(books: Books, settings: Any, rows: str) ->
         "migrations.RunPython(by_literal_names)",
         "migrations.RunPython(calculates)",
         "migrations.RunPython(formats_message)",
+        "migrations.RunPython(executes_harmless_constant)",
         "migrations.RunPython(decorated)",
         "migrations.RunPython(uses_generated_methods)",
         "migrations.RunPython(twice)",
@@ -758,6 +781,10 @@ def test_unrelated_data_migration_is_not_refused(
         "migrations.RunPython(serializes)",
         "migrations.RunPython(takes_all_models)",
         "migrations.RunPython(calls_procedure)",
+        "migrations.RunPython(executes_constant)",
+        "migrations.RunPython(executes_list)",
+        "migrations.RunPython(executes_after_comment)",
+        "migrations.RunPython(executes_after_block_comment)",
         "migrations.RunPython(imports_by_name)",
         "migrations.RunPython(uses_cached)",
         "migrations.RunPython(partial(takes_module, moving))",
