@@ -74,6 +74,26 @@ def is_unsupported(declaration: object, connection: BaseDatabaseWrapper) -> bool
     return not internals.supports_unique_constraint(connection, declaration)
 
 
+def is_surely_unsupported(declaration: object, connection: BaseDatabaseWrapper) -> bool:
+    """Like :func:`is_unsupported`, but for checks that have to work without a database.
+
+    If there's no open connection and only the server could tell, assume that it
+    supports the constraint.
+    """
+    if connection.connection is None and _depends_on_server(declaration, connection):
+        return False
+    return is_unsupported(declaration, connection)
+
+
+def _depends_on_server(declaration: object, connection: BaseDatabaseWrapper) -> bool:
+    if connection.vendor == "mysql" and isinstance(declaration, UniqueConstraint):
+        # Django asks the server about expressions, but none supports a condition.
+        return declaration.contains_expressions and not declaration.condition
+    # Django 5.2 asks PostgreSQL about nulls_distinct. The vendor is "unknown" if the
+    # settings don't configure the database.
+    return connection.vendor in {"postgresql", "unknown"}
+
+
 def _revise(judged: JudgedMigration, omitted: set[OperationInfo]) -> JudgedMigration:
     """Recompute a migration's stage, treating ``omitted`` as safe in either stage.
 
