@@ -562,6 +562,43 @@ def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
     books.assert_same_as_django()
 
 
+@only_mysql
+@pytest.mark.parametrize(
+    "action",
+    [
+        "MODIFY size integer NOT NULL DEFAULT 5",
+        "MODIFY COLUMN `size` integer DEFAULT 5 NOT NULL",
+        "CHANGE size size integer NOT NULL DEFAULT 5",
+    ],
+)
+def test_default_of_a_redefined_column_stays(books: Books, action: str) -> None:
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.RunSQL(f"ALTER TABLE shop_book {action}", ""))
+
+    migrate("--pre-deploy")
+    migrate()
+
+    books.assert_same_as_django()
+    books.insert(title="b")
+    assert column("size") == [3, 5]
+
+
+@only_mysql
+def test_temporary_default_goes_if_sql_redefines_another_column(books: Books) -> None:
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+    sql = "ALTER TABLE shop_book MODIFY title varchar(50) NOT NULL DEFAULT 'size'"
+    books.add(migrations.RunSQL(sql, ""))
+
+    migrate("--pre-deploy")
+    migrate()
+
+    books.assert_same_as_django()
+
+
 def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) -> None:
     """0002 converts n to the text field label, and is squashed between its stages."""
     books.deploy(n=IntegerField())
