@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from django.contrib.postgres.constraints import ExclusionConstraint
 from django.core.management import CommandError
 from django.db import OperationalError, connection, migrations, transaction
 from django.db.models import (
@@ -129,6 +130,18 @@ def rolled_back_transaction(database: None) -> Iterator[None]:
             id="exclusion",
         ),
         pytest.param(
+            "ALTER TABLE shop_book ADD CONSTRAINT apart "
+            "EXCLUDE USING gist (int8range(n, n + 1) WITH &&)",
+            "apart",
+            id="exclusion-expression",
+        ),
+        pytest.param(
+            "ALTER TABLE shop_book ADD CONSTRAINT apart "
+            "EXCLUDE (title WITH =) WHERE (n > 0)",
+            "apart",
+            id="exclusion-condition",
+        ),
+        pytest.param(
             "CREATE INDEX by_n ON shop_book (n); "
             "COMMENT ON INDEX by_n IS 'for the report'",
             "by_n has a comment",
@@ -158,6 +171,49 @@ def test_table_that_cannot_have_a_shadow_column_is_rewritten_as_by_django(
     assert "shop_book is locked while it is rewritten" in output
     assert reason in output
     assert column("n") == [1, 2]
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_exclusion_constraint_on_other_columns_allows_a_shadow_column(
+    books: Books,
+) -> None:
+    apart = ExclusionConstraint(
+        name="apart",
+        expressions=[("title", "=")],
+        condition=Q(id__gt=0),
+        index_type="spgist",
+    )
+    books.deploy(n=IntegerField(null=True), options={"constraints": [apart]})
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
+
+    assert SHADOW_COLUMN_MESSAGE in migrate("--pre-deploy")
+
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_exclusion_constraint_that_is_removed_first_allows_a_shadow_column(
+    books: Books,
+) -> None:
+    apart = ExclusionConstraint(
+        name="apart",
+        expressions=[("title", "=")],
+        condition=Q(n__gt=0),
+        index_type="spgist",
+    )
+    books.deploy(n=IntegerField(null=True), options={"constraints": [apart]})
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(
+        migrations.RemoveConstraint("Book", "apart"),
+        migrations.AlterField("Book", "n", BigIntegerField(null=True)),
+    )
+
+    assert SHADOW_COLUMN_MESSAGE in migrate("--pre-deploy")
+
     books.assert_same_as_django()
 
 
