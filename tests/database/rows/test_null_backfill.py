@@ -21,6 +21,7 @@ from django.db.models import (
     ForeignKey,
     Func,
     GeneratedField,
+    Index,
     IntegerField,
     JSONField,
     PositiveIntegerField,
@@ -127,6 +128,64 @@ def test_nulls_stay_if_the_field_rejects_its_default(
 
 
 @only_postgresql
+@only_postgresql
+def test_nulls_are_replaced_after_a_partial_unique_constraint_is_gone(
+    books: Books,
+) -> None:
+    """The old constraint would reject a second "". Django drops it with DROP INDEX."""
+    old = UniqueConstraint(fields=["code"], condition=Q(code__isnull=False), name="old")
+    new = UniqueConstraint(fields=["code"], condition=~Q(code=""), name="new")
+    books.deploy(code=char(null=True), options={"constraints": [old]})
+    books.insert(title="a", code=None)
+    books.insert(title="b", code=None)
+    books.count_as_large()
+    books.add(
+        migrations.RemoveConstraint("Book", "old"),
+        migrations.AlterField("Book", "code", char(default="")),
+        migrations.AddConstraint("Book", new),
+    )
+
+    migrate()
+
+    assert column("code") == ["", ""]
+    books.assert_same_as_django()
+
+
+def test_nulls_are_replaced_after_a_unique_expression_is_gone(books: Books) -> None:
+    if not connection.features.supports_expression_indexes:
+        pytest.skip("This database doesn't have indexes on expressions.")
+    unique = UniqueConstraint(Abs("n"), name="unique_n")
+    books.deploy(n=IntegerField(null=True), options={"constraints": [unique]})
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=None)
+    books.count_as_large()
+    books.add(
+        migrations.RemoveConstraint("Book", "unique_n"),
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
+    )
+
+    migrate()
+
+    assert column("n") == [7, 7]
+    books.assert_same_as_django()
+
+
+def test_nulls_are_replaced_in_batches_despite_a_removed_index(books: Books) -> None:
+    index = Index(fields=["n"], name="by_n")
+    books.deploy(n=IntegerField(null=True), options={"indexes": [index]})
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=None)
+    books.count_as_large()
+    books.add(
+        migrations.RemoveIndex("Book", "by_n"),
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
+    )
+
+    assert "Replacing the NULLs in shop_book.n" in migrate()
+
+    books.assert_same_as_django()
+
+
 def test_nulls_stay_if_a_constraint_on_another_column_fails(books: Books) -> None:
     """The duplicate titles doom the migration, so no NULL may be replaced for it."""
     books.deploy(n=IntegerField(null=True))
