@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 from django.core.management import CommandError
-from django.db import OperationalError, connection, migrations, models
+from django.db import DatabaseError, OperationalError, connection, migrations, models
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.db.models import Field, Q, Value
@@ -24,7 +24,7 @@ from syzygy import Stage
 from syzygy.database.backends.errors import DEADLOCK, get_code
 from syzygy.operations import AlterField, Backfill
 from tests.support import ROOT
-from tests.support.books import Books
+from tests.support.books import Books, migrate_with_django
 from tests.support.commands import migrate, run
 from tests.support.diagnostics import refused_with
 from tests.support.example_shop import find_blocks
@@ -720,4 +720,70 @@ def test_fake_is_not_offered_if_it_would_record_a_second_operation(
     migrate("shop", "0002_add_x_and_y", "--fake")
     migrate("--pre-deploy")
     migrate()
+    books.assert_same_as_django()
+
+
+def add_key_to_unmanaged_author(books: Books) -> None:
+    fields: list[Any] = [("id", models.BigAutoField(primary_key=True))]
+    books.add(
+        migrations.CreateModel(
+            "Author", fields, {"managed": False, "db_table": "author"}
+        ),
+        migrations.AddField("Book", "author", refer("shop.Author", null=True)),
+    )
+
+
+def test_new_foreign_key_to_a_view_fails(books: Books) -> None:
+    """Without foreign_key_checks, the server would accept a key that can't be set."""
+    books.deploy()
+    books.insert(title="Emma")
+    books.execute_in_both("CREATE VIEW author AS SELECT id FROM shop_book")
+    add_key_to_unmanaged_author(books)
+
+    assert "failed with a database error" in run("migrate", status=1)
+
+    assert books.column_names() == {"id", "title"}
+    with pytest.raises(DatabaseError):
+        migrate_with_django()
+
+
+def test_new_foreign_key_to_a_missing_table_fails(books: Books) -> None:
+    books.deploy()
+    books.insert(title="Emma")
+    add_key_to_unmanaged_author(books)
+
+    assert "failed with a database error" in run("migrate", status=1)
+
+    assert books.column_names() == {"id", "title"}
+    with pytest.raises(DatabaseError):
+        migrate_with_django()
+
+
+def test_new_foreign_key_to_an_unmanaged_table_needs_no_copy(
+    books: Books, settings: Any
+) -> None:
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.deploy()
+    books.insert(title="Emma")
+    books.count_as_large()
+    books.execute_in_both("CREATE TABLE author (id bigint PRIMARY KEY)")
+    add_key_to_unmanaged_author(books)
+
+    migrate("--pre-deploy")
+
+    books.assert_same_as_django()
+
+
+def test_new_foreign_key_to_a_table_from_pending_sql_needs_no_copy(
+    books: Books, settings: Any
+) -> None:
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.deploy()
+    books.insert(title="Emma")
+    books.count_as_large()
+    books.add(migrations.RunSQL("CREATE TABLE author (id bigint PRIMARY KEY)", ""))
+    add_key_to_unmanaged_author(books)
+
+    migrate("--pre-deploy")
+
     books.assert_same_as_django()
