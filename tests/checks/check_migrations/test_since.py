@@ -1,0 +1,136 @@
+"""How ``--since`` tells a pull request's migrations from those of the main branch."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from django.db import migrations
+from django.db.models import IntegerField
+from pytest_django.fixtures import Settings
+
+from syzygy.rehearsal.releases import find_deployed
+from tests.support.commands import run
+from tests.support.diagnostics import find_codes, find_places
+from tests.support.plugin import require_program
+from tests.support.project import Project
+from tests.support.relations import create
+from tests.support.repository import commit, git
+
+Move = Callable[[str], None]
+
+
+@pytest.fixture
+def repository(project: Project, monkeypatch: pytest.MonkeyPatch) -> Project:
+    """Commit "0001_initial" to the branch "main". It creates ``Book(pages)``."""
+    require_program("git")
+    monkeypatch.chdir(project.folder)
+    project.add("shop", "0001_initial", [create("Book", pages=IntegerField(null=True))])
+    git("init", "--initial-branch=main")
+    commit()
+    return project
+
+
+@pytest.fixture
+def move_migrations(repository: Project, settings: Settings) -> Iterator[Move]:
+    """Return a function that moves the migrations of "shop" to a folder in "web"."""
+
+    def move(folder: str) -> None:
+        Path(folder).parent.mkdir(parents=True, exist_ok=True)
+        Path(repository.packages["shop"]).rename(folder)
+        repository.packages["shop"] = folder
+        module = folder.replace("/", ".")
+        settings.MIGRATION_MODULES = {**repository.packages, "shop": module}
+
+    yield move
+    for name in list(sys.modules):
+        if name.partition(".")[0] == "web":
+            del sys.modules[name]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("web/store/migrations", "web/src/store/migrations"),
+        ("web/shop/migrations", "web/store/migrations"),
+        ("web/shop/migrations", "web/migrations/shop"),
+    ],
+    ids=["into_src", "app_keeps_its_label", "only_the_migrations"],
+)
+def test_migrations_that_moved_to_another_folder_are_not_new(
+    repository: Project, move_migrations: Move, old: str, new: str
+) -> None:
+    """If "0001_initial" counted as new, the rename would be safe."""
+    move_migrations(old)
+    commit()
+    move_migrations(new)
+    rename = migrations.RenameField("Book", "pages", "length")
+    repository.add("shop", "0002_rename", [rename])
+
+    report = run("check_migrations", "--since", "main", status=1)
+
+    assert find_codes(report, "error", "warning") == ["rename-field"]
+    assert "Checked 1 migration:" in report
+
+
+def test_edits_are_reported_after_a_move(
+    repository: Project, move_migrations: Move
+) -> None:
+    move_migrations("web/shop/migrations")
+    repository.add("shop", "0002_empty", [])
+    commit()
+    move_migrations("web/src/shop/migrations")
+    initial = repository.path("shop", "0001_initial")
+    initial.write_text(initial.read_text().replace("pages", "length"))
+    repository.path("shop", "0002_empty").unlink()
+
+    report = run("check_migrations", "--since", "main")
+
+    edited, deleted = find_places(report, "warning", "edited-migration")
+    assert edited.startswith("0001_initial.py")
+    assert deleted.startswith("0002_empty.py")
+
+
+def test_new_app_is_not_mistaken_for_its_namesake_in_another_project(
+    repository: Project, move_migrations: Move
+) -> None:
+    move_migrations("web/second/shop/migrations")
+    shutil.copytree("web/second", "web/first")
+    git("add", "web/first")
+    git("commit", "--all", "--message", "Only the first project has a shop")
+
+    assert "Checked 1 migration:" in run("check_migrations", "--since", "main")
+
+
+def test_moved_app_is_not_mistaken_for_a_namesake_that_moves_too(
+    repository: Project, move_migrations: Move
+) -> None:
+    """Only the first project has a "0002_empty" on the main branch."""
+    move_migrations("web/second/shop/migrations")
+    shutil.copytree("web/second", "web/first")
+    Path("web/first/shop/migrations/0002_empty.py").touch()
+    commit()
+    shutil.move("web/first/shop", "web/first/src/shop")
+    move_migrations("web/second/src/shop/migrations")
+    repository.add("shop", "0002_empty", [])
+
+    report = run("check_migrations", "--since", "main")
+
+    assert "Checked 1 migration: no errors or warnings." in report
+
+
+def test_rehearsal_does_not_take_moved_migrations_for_new_ones(
+    repository: Project, move_migrations: Move
+) -> None:
+    move_migrations("web/shop/migrations")
+    commit()
+    move_migrations("web/src/shop/migrations")
+    repository.add("shop", "0002_empty", [])
+
+    deployed = find_deployed("default", since="main")
+
+    assert ("shop", "0001_initial") in deployed
+    assert ("shop", "0002_empty") not in deployed
