@@ -134,3 +134,40 @@ def test_rehearsal_does_not_take_moved_migrations_for_new_ones(
 
     assert ("shop", "0001_initial") in deployed
     assert ("shop", "0002_empty") not in deployed
+
+
+def test_files_that_main_has_since_deleted_are_not_new(repository: Project) -> None:
+    """The branch began before main deleted the files that a squash replaces."""
+    squashed = [create("Book", pages=IntegerField(null=True))]
+    replaces = [("shop", "0001_initial")]
+    repository.add(
+        "shop", "0001_squashed", squashed, replaces=replaces, dependencies=[]
+    )
+    commit()
+    git("branch", "older")
+    repository.path("shop", "0001_initial").unlink()
+    commit()
+    git("checkout", "older")
+    rename = migrations.RenameField("Book", "pages", "length")
+    repository.add("shop", "0002_rename", [rename])
+
+    report = run("check_migrations", "--since", "main", status=1)
+
+    assert find_codes(report, "error", "warning") == ["rename-field"]
+    assert "Checked 1 migration:" in report
+
+
+def test_new_migration_is_checked_without_a_merge_base(
+    repository: Project, caplog: pytest.LogCaptureFixture
+) -> None:
+    """As in a shallow clone, the branch has no commit in common with main."""
+    git("checkout", "--orphan", "unrelated")
+    repository.add("shop", "0002_empty", [])
+    commit()
+
+    report = run("check_migrations", "--since", "main")
+
+    assert "Checked 1 migration:" in report
+    assert caplog.messages == [
+        "Can't check for edited migrations: git found no merge base with main."
+    ]
