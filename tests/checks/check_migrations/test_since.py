@@ -171,3 +171,53 @@ def test_new_migration_is_checked_without_a_merge_base(
     assert caplog.messages == [
         "Can't check for edited migrations: git found no merge base with main."
     ]
+
+
+def test_app_that_git_does_not_list_gets_a_warning(
+    repository: Project, move_migrations: Move, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Django loads an installed copy of the migrations, which git ignores."""
+    move_migrations("web/installed/shop/migrations")
+    shutil.copytree("web/installed", "web/src")
+    Path(".gitignore").write_text("installed")
+    commit()
+
+    report = run("check_migrations", "--since", "main")
+
+    assert "Checked 0 migrations:" in report
+    [warning] = caplog.messages
+    assert warning.startswith("Can't check shop for new migrations")
+    assert "web/installed/shop/migrations" in warning
+
+
+def test_submodule_is_only_checked_from_within_its_own_repository(
+    repository: Project,
+    move_migrations: Move,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    move_migrations("web/shop/migrations")
+    git("-C", "web", "init", "--initial-branch=main")
+    git("-C", "web", "add", ".")
+    git("-C", "web", "commit", "--message", "A release")
+    commit()
+    repository.add("shop", "0002_empty", [])
+
+    outside = run("check_migrations", "--since", "main")
+    monkeypatch.chdir("web")
+    inside = run("check_migrations", "--since", "main")
+
+    assert "Checked 0 migrations:" in outside
+    assert "Checked 1 migration:" in inside
+    [warning] = caplog.messages
+    assert warning.startswith("Can't check shop for new migrations")
+
+
+def test_third_party_apps_and_apps_without_migrations_get_no_warning(
+    repository: Project, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Git doesn't list any migrations of "auth" or "press"."""
+    run("check_migrations", "--since", "main")
+    find_deployed("default", since="main")
+
+    assert not caplog.messages
