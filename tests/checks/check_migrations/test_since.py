@@ -12,9 +12,10 @@ from django.db import migrations
 from django.db.models import IntegerField
 from pytest_django.fixtures import Settings
 
+from syzygy import Stage
 from syzygy.rehearsal.releases import find_deployed
 from tests.support.commands import run
-from tests.support.diagnostics import find_codes, find_places
+from tests.support.diagnostics import find_codes, find_diagnostics, find_places
 from tests.support.plugin import require_program
 from tests.support.project import Project
 from tests.support.relations import create
@@ -221,3 +222,92 @@ def test_third_party_apps_and_apps_without_migrations_get_no_warning(
     find_deployed("default", since="main")
 
     assert not caplog.messages
+
+
+ADD_TOTAL = migrations.AddField("Book", "total", IntegerField(null=True))
+REMOVE_PAGES = migrations.RemoveField("Book", "pages")
+ADDITION_AND_REMOVAL = [("shop", "0002_add"), ("shop", "0003_remove")]
+
+
+def test_squash_of_the_branchs_own_migrations_is_checked(repository: Project) -> None:
+    """The two replaced files are deleted, and main never had them."""
+    repository.add(
+        "shop", "0002_both", [ADD_TOTAL, REMOVE_PAGES], replaces=ADDITION_AND_REMOVAL
+    )
+
+    report = run("check_migrations", "--since", "main", status=1)
+
+    assert find_codes(report, "error") == ["ambiguous-stage"]
+
+
+def test_squash_of_deployed_migrations_is_not_checked(repository: Project) -> None:
+    repository.add("shop", "0002_add", [ADD_TOTAL])
+    repository.add("shop", "0003_remove", [REMOVE_PAGES])
+    commit()
+    repository.path("shop", "0002_add").unlink()
+    repository.path("shop", "0003_remove").unlink()
+    repository.add(
+        "shop", "0002_both", [ADD_TOTAL, REMOVE_PAGES], replaces=ADDITION_AND_REMOVAL
+    )
+
+    report = run("check_migrations", "--since", "main")
+
+    assert "Checked 0 migrations: no errors or warnings." in report
+
+
+def test_deployed_squash_is_not_checked_under_a_new_name(repository: Project) -> None:
+    """The two replaced files aren't on main either, but they were deployed."""
+    repository.add(
+        "shop", "0002_both", [ADD_TOTAL, REMOVE_PAGES], replaces=ADDITION_AND_REMOVAL
+    )
+    commit()
+    repository.path("shop", "0002_both").rename(repository.path("shop", "0002_squash"))
+
+    report = run("check_migrations", "--since", "main")
+
+    assert "Checked 0 migrations: no errors or warnings." in report
+
+
+def test_squash_of_migrations_under_an_old_label_is_not_checked(
+    repository: Project,
+) -> None:
+    replaces = [("store", "0002_add"), ("store", "0003_remove")]
+    repository.add("shop", "0002_both", [ADD_TOTAL, REMOVE_PAGES], replaces=replaces)
+
+    report = run("check_migrations", "--since", "main")
+
+    assert "Checked 0 migrations: no errors or warnings." in report
+
+
+def test_new_app_can_start_with_a_squash_of_its_own_migrations(
+    repository: Project,
+) -> None:
+    """The table is new, so renaming its column is safe."""
+    replaces = [("press", "0001_initial"), ("press", "0002_age")]
+    creation = create("Author", age=IntegerField())
+    repository.add("press", "0001_squashed", [creation], replaces=replaces)
+    rename = migrations.RenameField("Author", "age", "years")
+    repository.add("press", "0003_rename", [rename])
+
+    report = run("check_migrations", "--since", "main")
+
+    assert "Checked 2 migrations: no errors or warnings." in report
+
+
+def test_squashed_copy_that_is_followed_by_a_drop_is_reported(
+    repository: Project,
+) -> None:
+    copy = migrations.RunSQL("UPDATE shop_book SET total = pages", "")
+    repository.add(
+        "shop",
+        "0002_both",
+        [ADD_TOTAL, copy],
+        replaces=[("shop", "0002_add"), ("shop", "0003_copy")],
+        stage=Stage.PRE_DEPLOY,
+    )
+    repository.add("shop", "0004_remove", [REMOVE_PAGES])
+
+    report = run("check_migrations", "--since", "main")
+
+    [note] = find_diagnostics(report, "note", "copy-then-drop")
+    assert "shop.0002_both mentions and may copy shop.book.pages" in note
