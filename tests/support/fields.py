@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.db.models import CASCADE, CharField, DecimalField, Field, ForeignKey
+from django.db.models import (
+    CASCADE,
+    CharField,
+    DecimalField,
+    Field,
+    ForeignKey,
+    TextField,
+)
 
 
 def char(length: int = 20, **options: Any) -> Field:
@@ -21,3 +28,17 @@ def refer(to: str, kind: type[ForeignKey] = ForeignKey, **options: Any) -> Field
 
 def brand(kind: type[ForeignKey] = ForeignKey, **options: Any) -> Field:
     return refer("shop.Brand", kind, **options)
+
+
+class UppercasedField(TextField):
+    """A field that changes its values in SQL, as one that encrypts them would."""
+
+    def get_placeholder(self, value: Any, compiler: Any, connection: Any) -> str:
+        return "UPPER(%s)"
+
+    # Django 6.1 calls this method instead.
+    def get_placeholder_sql(self, value: Any, compiler: Any, connection: Any) -> Any:
+        if hasattr(value, "as_sql"):
+            sql, params = compiler.compile(value)
+            return f"UPPER({sql})", params
+        return "UPPER(%s)", [value]

@@ -9,6 +9,8 @@ from typing import Any, TypeAlias, cast
 
 from django.db.models import Field, Model, QuerySet
 
+from syzygy.analysis.column_types import find_custom_classes
+
 Rows: TypeAlias = QuerySet[Any]
 
 
@@ -20,6 +22,17 @@ def get_field(model: type[Model], name: str) -> Field:
 def get_column_name(field: Field) -> str:
     """Return the unquoted name of a field's column."""
     return cast("str", field.column)
+
+
+def has_placeholder(field: Field) -> bool:
+    """Return whether a field saves its values through SQL, such as for encryption.
+
+    Of Django's own fields, only the spatial ones count. The others' placeholders just
+    state the value's type, and an array's would truncate items that are too long.
+    """
+    if hasattr(field, "geom_type"):
+        return True
+    return bool(find_custom_classes(field, {"get_placeholder", "get_placeholder_sql"}))
 
 
 def get_key_columns(model: type[Model]) -> list[str]:
