@@ -11,7 +11,7 @@ import pytest
 from django.core.management import CommandError
 from django.db import connection, migrations, transaction
 from django.db.migrations.recorder import MigrationRecorder
-from django.db.models import F, Index, IntegerField
+from django.db.models import BigAutoField, F, Index, IntegerField
 from django.db.models.signals import post_migrate
 
 from syzygy.database.backends import get_backend
@@ -22,7 +22,7 @@ from syzygy.signals import post_step, pre_step
 from syzygy.stages.ordering.split import get_first_part_key
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import Books
-from tests.support.commands import migrate
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import refused_with
 from tests.support.interference import before, client
 from tests.support.marks import only_postgresql
@@ -228,6 +228,48 @@ def test_squashed_migration_is_not_applied_after_one_that_it_replaces() -> None:
 
     with refused_with("concurrent-migration"):
         claim(History(connection).recorder, squashed, is_applied=False)
+
+
+def test_squash_is_applied_again_after_going_back_through_it(books: Books) -> None:
+    """Unapplying the replaced migrations one at a time leaves the squash's own row."""
+    add_pages = migrations.AddField("Book", "pages", IntegerField(null=True))
+    add_stock = migrations.AddField("Book", "stock", IntegerField(null=True))
+    books.deploy("'Emma'")
+    books.add(add_pages, name="pages")
+    books.add(add_stock, name="stock")
+    run("squashmigrations", "shop", "0002", "0003", "--noinput", "--squashed-name=both")
+    migrate()
+    migrate("shop", "0002_pages")
+    migrate("shop", "0001")
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_two_files_may_replace_the_same_migration(books: Books) -> None:
+    """A history is reset by writing it afresh, with the old names in each new file."""
+    create = migrations.CreateModel("Book", [("id", BigAutoField(primary_key=True))])
+    add_pages = migrations.AddField("Book", "pages", IntegerField(null=True))
+    books.add(create, replaces=[("shop", "0001_old")])
+    books.add(add_pages, replaces=[("shop", "0001_old")])
+
+    migrate()
+    books.assert_same_as_django()
+
+    migrate("shop", "zero")
+    assert applied() == []
+
+
+def test_squash_may_replace_a_namesake_in_another_app(books: Books) -> None:
+    """The app "blog" was merged into "shop", and both had a 0001_step."""
+    books.deploy("'Emma'")
+    add_pages = migrations.AddField("Book", "pages", IntegerField(null=True))
+    books.add(add_pages, replaces=[("blog", "0001_step")])
+
+    migrate()
+
+    books.assert_same_as_django()
 
 
 @pytest.mark.usefixtures("two_books_with_null_n")
