@@ -22,6 +22,7 @@ from django.db.models import (
     UniqueConstraint,
     Value,
 )
+from django.db.models.signals import post_migrate
 
 from syzygy.database.rows import batches
 from syzygy.operations import Backfill
@@ -51,6 +52,37 @@ def test_call_command_raises_the_database_error_with_notes(books: Books) -> None
     notes = get_notes(caught.value)
     assert notes.count("shop.0002_step: Alter field title on Book") == 1
     assert notes.count("To find ") == 1
+
+
+def test_error_in_a_receiver_is_not_blamed_on_the_target(
+    books: Books, settings: Any
+) -> None:
+    # Django only sends the signal for apps that have a models module.
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "django.contrib.contenttypes"]
+    books.deploy()
+    books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
+
+    def query_missing_table(**arguments: Any) -> None:
+        execute("SELECT * FROM nowhere")
+
+    post_migrate.connect(query_missing_table)
+    try:
+        output = run("migrate", "shop", "0002", status=1)
+    finally:
+        post_migrate.disconnect(query_missing_table)
+
+    assert "Applying shop.0002_step... OK" in output
+    assert "\nDatabase error: " in output
+
+
+def test_error_before_the_target_names_the_migration_that_failed(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.RunSQL("SELECT * FROM nowhere"), name="broken")
+    books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
+
+    output = run("migrate", "shop", "0003", status=1)
+
+    assert "shop.0002_broken failed with a database error." in output
 
 
 def create_without_title_and_ignore_the_error(apps: Any, editor: Any) -> None:
