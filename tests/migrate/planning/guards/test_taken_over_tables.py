@@ -15,7 +15,7 @@ from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sql import applied, execute
+from tests.support.sql import applied, execute, query
 
 
 def deploy_books_with_tags(books: Books) -> None:
@@ -30,9 +30,12 @@ def deploy_books_with_tags(books: Books) -> None:
 
 
 def take_over_join_table_with_link_model(
-    books: Books, name: str, table: str = "shop_book_tags"
+    books: Books, *operations: Operation, name: str, table: str = "shop_book_tags"
 ) -> None:
-    """Write a migration in which a ``Link`` model takes over the join table."""
+    """Write a migration in which a ``Link`` model takes over the join table.
+
+    Any ``operations`` follow in the same file.
+    """
     create = migrations.CreateModel(
         "Link",
         [
@@ -52,7 +55,8 @@ def take_over_join_table_with_link_model(
             f"ALTER TABLE {table} RENAME TO shop_book_tags",
         )
         renames.append(rename)
-    books.add(migrations.SeparateDatabaseAndState(renames, [create, alter]), name=name)
+    take_over = migrations.SeparateDatabaseAndState(renames, [create, alter])
+    books.add(take_over, *operations, name=name)
 
 
 def assert_rollback_is_refused(code: str, *, advice: str) -> None:
@@ -164,6 +168,59 @@ def test_through_model_with_a_new_field_is_rolled_back_at_once(books: Books) -> 
     migrate("--rollback-to", old_release())
 
     assert schema() == original
+
+
+@pytest.mark.parametrize(
+    "deploy_commands",
+    [[["--pre-deploy"]], [["--pre-deploy"], []]],
+    ids=["pre-deployed", "deployed"],
+)
+def test_through_model_that_gains_a_field_in_the_same_file_is_rolled_back(
+    books: Books, deploy_commands: list[list[str]]
+) -> None:
+    deploy_books_with_tags(books)
+    execute("INSERT INTO shop_tag (id) VALUES (1)")
+    original = schema()
+    add_note = migrations.AddField("Link", "note", char(default=""))
+    take_over_join_table_with_link_model(books, add_note, name="link")
+    for arguments in deploy_commands:
+        migrate(*arguments)
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    execute("INSERT INTO shop_book_tags (book_id, tag_id) VALUES (1, 1)")
+    migrate("--rollback-to", old_release())
+
+    assert schema() == original
+    assert query("SELECT book_id, tag_id FROM shop_book_tags") == [(1, 1)]
+    assert "temporary" not in migrate("--status")
+
+
+def test_field_that_came_with_a_through_model_needs_no_restoring(books: Books) -> None:
+    """Unapplying 0004 leaves "note" relaxed, but unapplying 0003 then drops it."""
+    deploy_books_with_tags(books)
+    original = schema()
+    add_note = migrations.AddField("Link", "note", char(default=""))
+    take_over_join_table_with_link_model(books, add_note, name="link")
+    books.add(migrations.AlterField("Link", "note", char(null=True)))
+    migrate()
+
+    migrate("--rollback-to", old_release())
+
+    assert schema() == original
+    assert "temporary" not in migrate("--status")
+
+
+def test_new_field_does_not_hide_a_relaxed_key_of_the_join_table(books: Books) -> None:
+    deploy_books_with_tags(books)
+    add_note = migrations.AddField("Link", "note", char(default=""))
+    take_over_join_table_with_link_model(books, add_note, name="link")
+    books.add(migrations.AlterUniqueTogether("Link", set()))
+
+    migrate()
+
+    assert_rollback_is_refused(
+        "relaxed-table", advice='Run "migrate shop 0003_link" first'
+    )
 
 
 def test_join_table_that_is_dropped_needs_no_keys(books: Books) -> None:
