@@ -155,6 +155,83 @@ def test_unapplying_leaves_the_same_schema_and_rows_as_django(
         assert column("n") == column("n", "other")
 
 
+@pytest.mark.parametrize(
+    ("original", "first_change", "second_change"),
+    [
+        pytest.param(
+            models.SlugField(null=True, unique=True),
+            [
+                migrations.AlterField(
+                    "book", "n", models.SlugField(null=True, unique=True, max_length=80)
+                )
+            ],
+            migrations.AlterField(
+                "book", "n", models.SlugField(null=True, max_length=80)
+            ),
+            id="longer-slug",
+        ),
+        pytest.param(
+            models.SlugField(null=True),
+            [
+                migrations.AlterField(
+                    "book", "n", models.SlugField(null=True, unique=True)
+                )
+            ],
+            migrations.AlterField("book", "n", models.SlugField(null=True)),
+            id="briefly-unique",
+        ),
+        pytest.param(
+            models.SlugField(null=True, unique=True),
+            [
+                migrations.AlterField(
+                    "book", "n", models.SlugField(null=True, unique=True, db_column="n")
+                ),
+                migrations.RenameField("book", "n", "slug"),
+            ],
+            migrations.AlterField(
+                "book", "slug", models.SlugField(null=True, db_column="n")
+            ),
+            id="renamed-slug",
+        ),
+        pytest.param(
+            models.OneToOneField("shop.book", models.CASCADE, null=True),
+            [
+                migrations.AlterField(
+                    "book",
+                    "n",
+                    models.OneToOneField(
+                        "shop.book", models.CASCADE, null=True, help_text="The sequel"
+                    ),
+                )
+            ],
+            migrations.AlterField(
+                "book", "n", models.ForeignKey("shop.book", models.CASCADE, null=True)
+            ),
+            id="one-to-one",
+        ),
+    ],
+)
+def test_earlier_change_to_a_field_that_loses_unique_is_rolled_back(
+    books: Books,
+    original: models.Field,
+    first_change: list[Any],
+    second_change: Any,
+) -> None:
+    """The column has a plain index instead of UNIQUE until the rollback ends."""
+    books.deploy(n=original)
+    books.insert(title="a")
+    books.add(*first_change)
+    books.add(second_change)
+    migrate()
+    migrate_with_django()
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
+
+    MigrationExecutor(connections["other"]).migrate([("shop", "0001_step")])
+    assert schema() == schema("other")
+
+
 def test_table_with_null_is_dropped(books: Books) -> None:
     """The row's NULL doesn't block the rollback, since its table is dropped anyway."""
     books.add(name="empty")
