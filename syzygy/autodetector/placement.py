@@ -19,7 +19,7 @@ from syzygy.stages.classifier import (
     has_conversion,
 )
 from syzygy.stages.ordering.overtaking import can_swap
-from syzygy.stages.rules.verdicts import UNIQUE_OF_NEW_FIELD, SafeIn, Trait
+from syzygy.stages.rules.verdicts import NO_EFFECT, UNIQUE_OF_NEW_FIELD, SafeIn, Trait
 
 
 def place_operations(
@@ -59,10 +59,14 @@ def _find_better_stage(
     """
     if _is_index_in_the_way(judged, parent, before):
         return Stage.PRE_DEPLOY
-    if judged.verdict.required:
+    if judged.verdict.code != NO_EFFECT.code:
         return None
-    if any(info.renamed for info in judged.info.flattened):
-        # Later migrations can't run ahead of a rename, so they would have to wait too.
+
+    # The remaining operations don't change the schema, but their stage still matters.
+    info = judged.info
+    if info.added or info.renamed:
+        # Later migrations can't run ahead of these, so they would have to wait too. A
+        # new proxy or unmanaged model also brings permissions for the new release.
         return Stage.PRE_DEPLOY
     return None
 

@@ -1,0 +1,125 @@
+"""Which file ``makemigrations`` picks for an operation that doesn't need a stage."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+from django.apps import apps
+from django.contrib.auth.models import Permission
+from django.db import migrations, models
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.operations.base import Operation
+from django.db.models import BigAutoField, IntegerField
+
+from tests.support.books import Books
+from tests.support.commands import migrate
+from tests.support.fields import char, refer
+from tests.support.makemigrations import make, read_operations_by_migration
+from tests.support.project import Project
+from tests.support.sql import applied, column
+
+ID = "id", BigAutoField(primary_key=True)
+
+
+@pytest.fixture
+def with_permissions(database: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give shop a models module, or Django wouldn't create its permissions."""
+    monkeypatch.setattr(apps.get_app_config("shop"), "models_module", models)
+
+
+def edit_models(
+    project: Project, *, shop: Sequence[Operation] = (), press: Sequence[Operation] = ()
+) -> list[list[str]]:
+    """Edit the models as these operations describe, and run ``makemigrations``.
+
+    Return the descriptions of the operations in each new file.
+    """
+    existing = read_operations_by_migration(project)
+    state = MigrationLoader(None).project_state()
+    for app_label, operations in (("shop", shop), ("press", press)):
+        for operation in operations:
+            operation.state_forwards(app_label, state)
+    make(project, state)
+    written = read_operations_by_migration(project)
+    return [written[name] for name in written if name not in existing]
+
+
+def create_proxy(name: str, *, of: str) -> Operation:
+    return migrations.CreateModel(name, [], {"proxy": True}, bases=(of,))
+
+
+# New proxy and unmanaged models
+
+
+@pytest.mark.usefixtures("with_permissions")
+@pytest.mark.parametrize(
+    "creation",
+    [
+        pytest.param(create_proxy("Novel", of="shop.book"), id="proxy"),
+        pytest.param(
+            migrations.CreateModel("Novel", [ID], {"managed": False}), id="unmanaged"
+        ),
+    ],
+)
+def test_new_model_without_a_table_has_its_permissions_during_the_rollout(
+    project: Project, creation: Operation
+) -> None:
+    edit_models(project, shop=[migrations.CreateModel("Book", [ID, ("code", char())])])
+    migrate()
+
+    edit_models(project, shop=[creation, migrations.RemoveField("Book", "code")])
+    migrate("--pre-deploy")
+
+    assert Permission.objects.filter(codename="view_novel").exists()
+    assert column("code") == []
+
+
+def test_new_proxy_does_not_hold_back_a_foreign_key_from_another_app(
+    books: Books,
+) -> None:
+    books.deploy(code=char())
+    books.insert(title="Emma", code="e")
+
+    edit_models(
+        books.project,
+        shop=[
+            create_proxy("Novel", of="shop.book"),
+            migrations.RemoveField("Book", "code"),
+        ],
+        press=[migrations.CreateModel("Review", [ID, ("book", refer("shop.Book"))])],
+    )
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0001", "0002"]
+    assert column("code") == ["e"]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_new_proxy_shares_a_file_with_a_new_field(books: Books) -> None:
+    books.deploy()
+
+    files = edit_models(
+        books.project,
+        shop=[
+            create_proxy("Novel", of="shop.book"),
+            migrations.AddField("Book", "pages", IntegerField(null=True)),
+        ],
+    )
+
+    assert files == [["Create proxy model Novel", "Add field pages to book"]]
+
+
+def test_model_that_becomes_a_proxy_is_deleted_first(books: Books) -> None:
+    books.add(migrations.CreateModel("Novel", [ID]))
+    books.deploy()
+
+    files = edit_models(
+        books.project,
+        shop=[migrations.DeleteModel("Novel"), create_proxy("Novel", of="shop.book")],
+    )
+
+    assert files == [["Delete model Novel", "Create proxy model Novel"]]
