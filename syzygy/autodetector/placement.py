@@ -6,7 +6,7 @@ either, but they run whenever the rest of their file does, and sometimes that ma
 the operations into files.
 """
 
-from django.db.migrations import AddIndex, AlterField, RemoveIndex
+from django.db.migrations import AddIndex, AlterField, DeleteModel, RemoveIndex
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.fields import get_options
@@ -68,6 +68,11 @@ def _find_better_stage(
         # Later migrations can't run ahead of these, so they would have to wait too. A
         # new proxy or unmanaged model also brings permissions for the new release.
         return Stage.PRE_DEPLOY
+    if isinstance(info.operation, DeleteModel):
+        # A field that's removed after the rollout may still point to this proxy or
+        # unmanaged model, so its file couldn't run ahead of any postponed removal.
+        is_replaced = any(op.info.added == info.dropped for op in parent.operations)
+        return None if is_replaced else Stage.POST_DEPLOY
     return None
 
 

@@ -10,7 +10,7 @@ from django.contrib.auth.models import Permission
 from django.db import migrations, models
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
-from django.db.models import BigAutoField, IntegerField
+from django.db.models import BigAutoField, Index, IntegerField
 
 from tests.support.books import Books
 from tests.support.commands import migrate
@@ -123,3 +123,88 @@ def test_model_that_becomes_a_proxy_is_deleted_first(books: Books) -> None:
     )
 
     assert files == [["Delete model Novel", "Create proxy model Novel"]]
+
+
+# Deleted proxy and unmanaged models
+
+
+@pytest.mark.parametrize(
+    "creation",
+    [
+        pytest.param(create_proxy("Novel", of="shop.book"), id="proxy"),
+        pytest.param(
+            migrations.CreateModel("Novel", [ID], {"managed": False}), id="unmanaged"
+        ),
+    ],
+)
+def test_deleted_model_without_a_table_does_not_hold_back_a_new_field(
+    books: Books, creation: Operation
+) -> None:
+    """One pull request removes a field. The next deletes Novel and adds a field."""
+    books.deploy(code=char())
+    books.insert(title="Emma", code="e")
+    books.add(creation)
+    migrate()
+    books.add(migrations.RemoveField("Book", "code"))
+
+    files = edit_models(
+        books.project,
+        shop=[
+            migrations.DeleteModel("Novel"),
+            migrations.AddField("Book", "pages", IntegerField(null=True)),
+        ],
+    )
+    migrate("--pre-deploy")
+
+    assert files == [["Add field pages to book"], ["Delete model Novel"]]
+    assert books.column_names() == {"id", "title", "code", "pages"}
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_proxy_is_deleted_in_the_same_file_as_the_foreign_key_to_it(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.add(
+        create_proxy("Novel", of="shop.book"),
+        migrations.CreateModel("Shelf", [ID, ("novel", refer("shop.Novel"))]),
+    )
+    migrate()
+
+    added, removed = edit_models(
+        books.project,
+        shop=[
+            migrations.RemoveField("Shelf", "novel"),
+            migrations.DeleteModel("Novel"),
+            migrations.AddField("Book", "pages", IntegerField(null=True)),
+        ],
+    )
+    migrate("--pre-deploy")
+    migrate()
+
+    assert added == ["Add field pages to book"]
+    assert sorted(removed) == ["Delete model Novel", "Remove field novel from shelf"]
+    books.assert_same_as_django()
+
+
+def test_proxy_that_gets_a_table_is_deleted_first(books: Books) -> None:
+    """The removal of an unrelated index still waits until after the rollout."""
+    books.deploy(options={"indexes": [Index(fields=["title"], name="by_title")]})
+    books.add(create_proxy("Novel", of="shop.book"))
+
+    files = edit_models(
+        books.project,
+        shop=[
+            migrations.DeleteModel("Novel"),
+            migrations.CreateModel("Novel", [ID]),
+            migrations.RemoveIndex("Book", "by_title"),
+        ],
+    )
+
+    assert files == [
+        ["Delete model Novel", "Create model Novel"],
+        ["Remove index by_title from book"],
+    ]
