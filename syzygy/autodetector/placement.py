@@ -6,7 +6,16 @@ either, but they run whenever the rest of their file does, and sometimes that ma
 the operations into files.
 """
 
-from django.db.migrations import AddIndex, AlterField, DeleteModel, RemoveIndex
+from collections.abc import Mapping
+from typing import Any
+
+from django.db.migrations import (
+    AddIndex,
+    AlterField,
+    AlterModelOptions,
+    DeleteModel,
+    RemoveIndex,
+)
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.fields import get_options
@@ -73,7 +82,16 @@ def _find_better_stage(
         # unmanaged model, so its file couldn't run ahead of any postponed removal.
         is_replaced = any(op.info.added == info.dropped for op in parent.operations)
         return None if is_replaced else Stage.POST_DEPLOY
+    if isinstance(info.operation, AlterModelOptions) and info.model:
+        old_options = get_options(info.model, before.models)
+        if _becomes_managed(old_options, info.operation.options):
+            # Later migrations that change the model would have to wait too.
+            return Stage.PRE_DEPLOY
     return None
+
+
+def _becomes_managed(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+    return bool(new.get("managed", True)) and not old.get("managed", True)
 
 
 def _is_index_in_the_way(

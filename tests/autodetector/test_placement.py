@@ -208,3 +208,51 @@ def test_proxy_that_gets_a_table_is_deleted_first(books: Books) -> None:
         ["Delete model Novel", "Create model Novel"],
         ["Remove index by_title from book"],
     ]
+
+
+# Changed options
+
+
+def test_model_becomes_managed_before_the_rollout(books: Books) -> None:
+    """Django only detects the new field on the second run, once Book is managed."""
+    books.deploy()
+    books.insert(title="Emma")
+    books.add(
+        migrations.AlterModelOptions("Book", {"managed": False}),
+        migrations.CreateModel("Shelf", [ID, ("code", char())]),
+    )
+    migrate()
+
+    files = edit_models(
+        books.project,
+        shop=[
+            migrations.AlterModelOptions("Book", {}),
+            migrations.RemoveField("Shelf", "code"),
+        ],
+    )
+    edit_models(
+        books.project,
+        shop=[migrations.AddField("Book", "pages", IntegerField(default=1))],
+    )
+    migrate("--pre-deploy")
+
+    assert files == [["Change Meta options on book"], ["Remove field code from shelf"]]
+    assert column("pages") == [1]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_new_ordering_shares_a_file_with_a_removal(books: Books) -> None:
+    books.deploy(code=char())
+
+    files = edit_models(
+        books.project,
+        shop=[
+            migrations.AlterModelOptions("Book", {"ordering": ["title"]}),
+            migrations.RemoveField("Book", "code"),
+        ],
+    )
+
+    assert files == [["Change Meta options on book", "Remove field code from book"]]

@@ -1,0 +1,68 @@
+"""Keep a change of ``Meta.managed`` in order with the model's other operations.
+
+Django silently skips operations on an unmanaged model. If one of them swapped places
+with the change, a new column would never be created, or one that Django keeps would be
+dropped.
+
+An ``AlterModelOptions`` lists all the options that a model has from then on. So
+``managed = False`` shows in the operation itself, but it takes the earlier migrations
+to tell whether a model becomes managed or always was.
+"""
+
+from django.db.migrations import AlterModelOptions, CreateModel, Migration
+from django.db.migrations.graph import MigrationGraph
+
+from syzygy.analysis.graph import get_migration
+from syzygy.analysis.operation_info import (
+    FieldOrModel,
+    OperationInfo,
+    analyze_migration,
+)
+from syzygy.analysis.states import ModelKey
+from syzygy.stages.ordering.split import get_graph_key
+
+
+def stops_managing(info: OperationInfo, other: OperationInfo) -> bool:
+    """Return whether an operation sets ``managed = False`` on ``other``'s model."""
+    operation = info.operation
+    if not isinstance(operation, AlterModelOptions) or info.model != other.model:
+        return False
+    return not operation.options.get("managed", True)
+
+
+def starts_managing(
+    graph: MigrationGraph, migration: Migration, other: Migration
+) -> bool:
+    """Return whether a migration makes a model managed that ``other`` also changes."""
+    if migration.app_label != other.app_label:
+        return False
+    for info in analyze_migration(migration):
+        operation, model = info.operation, info.model
+        if not isinstance(operation, AlterModelOptions) or model is None:
+            continue
+        if not operation.options.get("managed", True):
+            continue
+        is_shared = any(change.model == model for change in analyze_migration(other))
+        if is_shared and not _was_managed(graph, migration, model):
+            return True
+    return False
+
+
+def _was_managed(graph: MigrationGraph, migration: Migration, model: ModelKey) -> bool:
+    """Return whether a model was managed before a migration.
+
+    This looks for the last operation that set the model's options, because building a
+    project state would be too slow to do for every ``AlterModelOptions``.
+    """
+    *predecessors, _ = graph.forwards_plan(get_graph_key(migration))
+    in_app = [key for key in predecessors if key[0] == migration.app_label]
+    for key in reversed(in_app):
+        for info in reversed(analyze_migration(get_migration(graph, key))):
+            operation = info.operation
+            if info.renamed and info.renamed.new == FieldOrModel(model):
+                model = info.renamed.old.model
+            if not isinstance(operation, CreateModel | AlterModelOptions):
+                continue
+            if (info.app_label, operation.name_lower) == model:
+                return bool(operation.options.get("managed", True))
+    return True
