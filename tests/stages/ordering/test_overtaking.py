@@ -10,6 +10,7 @@ from django.db import connection, migrations
 from django.db.backends.utils import truncate_name
 from django.db.migrations.operations.base import Operation
 from django.db.models import (
+    BigAutoField,
     DateTimeField,
     Field,
     Index,
@@ -20,7 +21,10 @@ from django.db.models import (
 
 from syzygy.analysis.operation_info import analyze
 from syzygy.stages.ordering.overtaking import can_swap
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import char, money, refer
+from tests.support.sql import applied
 
 
 def can_run_ahead(later: Operation, *, of: Operation) -> bool:
@@ -274,3 +278,90 @@ def test_constraint_overtakes_sql_together_with_its_new_table(
     """
     later = analyze([migrations.CreateModel("Tag", []), constraint], "shop")
     assert can_swap(later, analyze([earlier], "shop")) is expected
+
+
+# Renames that keep the table or column
+
+
+def deploy_book_on_shelf(books: Books) -> None:
+    """Apply 0001 and 0002, with a nullable key from a book to its shelf's code."""
+    books.add(
+        migrations.CreateModel(
+            "Shelf",
+            [
+                ("id", BigAutoField(primary_key=True)),
+                ("code", IntegerField(unique=True, db_column="code")),
+                ("size", IntegerField(db_column="size")),
+            ],
+            {"db_table": "shop_shelf"},
+        )
+    )
+    books.deploy(shelf=refer("shop.Shelf", to_field="code", null=True))
+    books.execute_in_both("INSERT INTO shop_shelf (code, size) VALUES (7, 1)")
+    books.insert(title="Emma", shelf_id=7)
+
+
+@pytest.mark.parametrize(
+    "rename",
+    [
+        pytest.param(migrations.RenameModel("Shelf", "Rack"), id="model"),
+        pytest.param(migrations.RenameField("Shelf", "code", "number"), id="to_field"),
+    ],
+)
+def test_rename_waits_for_a_postponed_foreign_key_that_uses_the_old_name(
+    books: Books, rename: Operation
+) -> None:
+    deploy_book_on_shelf(books)
+    required = refer("shop.Shelf", to_field="code")
+    books.add(migrations.AlterField("Book", "shelf", required))
+    books.add(rename)
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002"]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_rename_of_another_field_overtakes_a_foreign_key_to_its_model(
+    books: Books,
+) -> None:
+    deploy_book_on_shelf(books)
+    required = refer("shop.Shelf", to_field="code")
+    books.add(migrations.AlterField("Book", "shelf", required))
+    books.add(migrations.RenameField("Shelf", "size", "width"))
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002", "0004"]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    ("earlier", "expected"),
+    [
+        (migrations.AlterField("Book", "shelf", refer("Shelf")), False),
+        (migrations.AddField("Book", "shelf", refer("shop.shelf")), False),
+        (migrations.CreateModel("Tag", [("shelf", refer("shop.Shelf"))]), False),
+        (
+            migrations.AlterField(
+                "Book", "tags", ManyToManyField("shop.Tag", through="shop.Shelf")
+            ),
+            False,
+        ),
+        (migrations.AlterField("Book", "shelf", refer("press.Shelf")), True),
+        (migrations.AlterField("Book", "shelf", IntegerField()), True),
+        (migrations.RemoveField("Book", "shelf"), True),
+    ],
+)
+def test_model_is_only_renamed_ahead_of_operations_that_do_not_name_it(
+    earlier: Operation, expected: bool
+) -> None:
+    rename = migrations.RenameModel("Shelf", "Rack")
+
+    assert can_run_ahead(rename, of=earlier) is expected
