@@ -24,7 +24,7 @@ from syzygy.stages.ordering.overtaking import can_swap
 from tests.support.books import Books
 from tests.support.commands import migrate
 from tests.support.fields import char, money, refer
-from tests.support.sql import applied
+from tests.support.sql import applied, column, query
 
 
 def can_run_ahead(later: Operation, *, of: Operation) -> bool:
@@ -365,3 +365,97 @@ def test_model_is_only_renamed_ahead_of_operations_that_do_not_name_it(
     rename = migrations.RenameModel("Shelf", "Rack")
 
     assert can_run_ahead(rename, of=earlier) is expected
+
+
+def depend_on(books: Books, name: str, dependency: str) -> None:
+    """Add a dependency to a migration file. Both are named like "shop.0001_step"."""
+    path = books.project.path(*name.split("."))
+    key = tuple(dependency.split("."))
+    path.write_text(f"{path.read_text()}    dependencies += [{key}]\n")
+
+
+def deploy_book_and_review(books: Books) -> None:
+    """Apply shop.0001 and press.0001, where a review points to a book."""
+    books.deploy(
+        options={"db_table": "shop_book"}, pages=IntegerField(db_column="pages")
+    )
+    books.insert(title="Emma", pages=474)
+    fields: list[tuple[str, Field]] = [
+        ("id", BigAutoField(primary_key=True)),
+        ("stars", IntegerField(null=True)),
+        ("book", refer("shop.Book", null=True)),
+    ]
+    review = migrations.CreateModel("Review", fields)
+    books.project.add("press", "0001_review", [review])
+    depend_on(books, "press.0001_review", "shop.0001_step")
+    migrate()
+
+
+@pytest.mark.parametrize(
+    "rename",
+    [
+        pytest.param(migrations.RenameField("Book", "pages", "length"), id="field"),
+        pytest.param(migrations.RenameModel("Book", "Work"), id="model"),
+    ],
+)
+@pytest.mark.parametrize(
+    "removal",
+    [
+        pytest.param(migrations.RemoveField("Review", "stars"), id="column"),
+        pytest.param(migrations.RemoveField("Review", "book"), id="foreign-key"),
+        pytest.param(migrations.DeleteModel("Review"), id="table"),
+    ],
+)
+def test_rename_overtakes_a_removal_in_another_app(
+    books: Books, removal: Operation, rename: Operation
+) -> None:
+    deploy_book_and_review(books)
+    books.project.add("press", "0002_removal", [removal])
+    books.add(migrations.AddField("Book", "year", IntegerField(default=1815)), rename)
+    depend_on(books, "shop.0002_step", "press.0002_removal")
+
+    migrate("--pre-deploy")
+
+    assert column("year") == [1815]
+    assert query("SELECT stars, book_id FROM press_review") == []
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_rename_waits_for_a_foreign_key_in_another_app(books: Books) -> None:
+    deploy_book_and_review(books)
+    required = migrations.AlterField("Review", "book", refer("shop.Book"))
+    books.project.add("press", "0002_required", [required])
+    books.add(migrations.RenameModel("Book", "Work"))
+    depend_on(books, "shop.0002_step", "press.0002_required")
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0001"]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_rename_waits_for_the_deletion_of_a_subclass_in_another_app(
+    books: Books,
+) -> None:
+    deploy_book_and_review(books)
+    proxy = migrations.CreateModel("Novel", [], {"proxy": True}, ("shop.book",))
+    books.project.add("press", "0002_novel", [proxy])
+    migrate()
+    deletions = [migrations.DeleteModel("Novel"), migrations.DeleteModel("Review")]
+    books.project.add("press", "0003_deletions", deletions)
+    books.add(migrations.RenameModel("Book", "Work"))
+    depend_on(books, "shop.0002_step", "press.0003_deletions")
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0001", "0002"]
+
+    migrate()
+
+    books.assert_same_as_django()
