@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from sqlparse.lexer import Lexer
 
 from syzygy.analysis.sql.actions import find_altered_defaults, find_ddl_actions
 from syzygy.analysis.sql.locks import Blocks, get_locking, locks_table
 from syzygy.analysis.sql.text import SQL, find_table, parse
-from syzygy.analysis.sql.transactions import get_control
+from syzygy.analysis.sql.transactions import TransactionControl, get_control
 
 
 def describe_ddl_actions(sql: SQL) -> list[str]:
@@ -229,6 +230,26 @@ def test_query_that_prolongs_earlier_locks_is_recognized(sql: str) -> None:
 )
 def test_sql_that_leaves_a_transaction_or_a_lock_open(vendor: str, sql: str) -> None:
     assert get_control(sql, vendor).leaves_open
+
+
+@pytest.mark.parametrize("vendor", ["postgresql", "mysql", "sqlite"])
+@pytest.mark.parametrize(
+    "command", ["SAVEPOINT", "RELEASE SAVEPOINT", "ROLLBACK TO SAVEPOINT"]
+)
+def test_savepoints_are_not_parsed(
+    command: str, vendor: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each ``get_or_create()`` in a loop has a new name for its savepoint."""
+    sql = f'{command} "s1400_x1"'
+    monkeypatch.delattr(Lexer, "get_tokens")
+
+    assert not locks_table(sql, vendor)
+    assert get_control(sql, vendor, in_transaction=True) == TransactionControl()
+
+
+def test_script_that_starts_with_a_savepoint_is_parsed() -> None:
+    assert locks_table("SAVEPOINT a; ALTER TABLE a ADD b int")
+    assert get_control("RELEASE SAVEPOINT a; COMMIT", "postgresql").ends_transaction
 
 
 @pytest.mark.parametrize(
