@@ -141,6 +141,37 @@ def test_only_the_operation_that_destroys_data_is_marked(books: Books) -> None:
     assert "DESTROYS DATA" not in migrate("--pre-deploy", "--fake")
 
 
+def test_deleting_a_proxy_is_not_marked(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.CreateModel("Novel", [], {"proxy": True}, ("shop.book",)))
+    migrate()
+    books.add(
+        migrations.DeleteModel("Novel"),
+        migrations.DeleteModel("Book"),
+        stage=Stage.POST_DEPLOY,
+    )
+
+    listing = migrate("--pre-deploy")
+    plan = migrate("--plan")
+
+    assert "    Delete model Novel\n    Delete model Book (DESTROYS DATA)\n" in listing
+    assert "  Destroys data: Delete model Book (step 1)\n" in plan
+
+
+def test_unapplying_a_new_proxy_is_not_marked(books: Books) -> None:
+    books.deploy()
+    books.add(
+        migrations.CreateModel("Novel", [], {"proxy": True}, ("shop.book",)),
+        migrations.CreateModel("Shelf", [("id", IntegerField(primary_key=True))]),
+    )
+    migrate()
+
+    listing = migrate("--pre-deploy", "shop", "0001")
+
+    assert 'Reverse "Create proxy model Novel"\n' in listing
+    assert 'Reverse "Create model Shelf" (DESTROYS DATA)\n' in listing
+
+
 # Progress.
 
 
