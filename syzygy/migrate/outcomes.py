@@ -3,17 +3,19 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from django.contrib.contenttypes.management import RenameContentType
 from django.core.management import CommandError
 from django.db.migrations import Migration
 
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.sql.transactions import get_control
 from syzygy.database.backends import errors
 from syzygy.diagnostics.errors import OutcomeNote
 from syzygy.migrate.planning.planner import Planner
-from syzygy.migrate.steps.step import Step
+from syzygy.migrate.steps.step import MigrationRun, Step
 from syzygy.stages.ordering.split import get_graph_key, get_key
-from syzygy.utils import internals
+from syzygy.utils import internals, provenance
 from syzygy.utils.output import format_database_options
 
 
@@ -44,6 +46,11 @@ class OutcomeWatcher:
             if not self.connection.in_atomic_block:
                 done = "unapplied" if self.planner.schedule.is_backward else "applied"
                 outcome = self._describe(step, error, done)
+                if step.migration_run and _runs_python(step.migration_run):
+                    outcome += (
+                        " If its Python code runs again, it starts over and may repeat "
+                        "whatever it has committed, in any database."
+                    )
                 # Don't mention other steps, since the planner is about to drop what
                 # they built. It adds its own notes about anything that remains.
                 if self._finished:
@@ -97,3 +104,14 @@ class OutcomeWatcher:
             if get_graph_key(migration) not in self._finished:
                 return migration if get_key(migration) == step.owner else None
         return None
+
+
+def _runs_python(run: MigrationRun) -> bool:
+    """Return whether a migration calls a ``RunPython``'s code or a custom operation."""
+    return any(
+        provenance.runs_project_code(nested.operation, is_backward=run.is_backward)
+        for info in analyze(run.migration.operations, run.migration.app_label)
+        for nested in info.running_operations
+        # Django adds one of these after each RenameModel, and it's safe to repeat.
+        if not isinstance(nested.operation, RenameContentType)
+    )

@@ -128,6 +128,66 @@ def test_migration_that_commits_is_not_said_to_be_rolled_back(
     assert column("title") == ["Emma"]
 
 
+def multiply_price_and_fail(apps: Any, schema_editor: Any) -> None:
+    """Without ``using()``, this writes to "default", whatever is being migrated."""
+    books = apps.get_model("shop", "Book").objects
+    books.update(price=models.F("price") * 100)
+    books.create(title=None, price=0)
+
+
+@pytest.mark.parametrize(
+    ("alias", "atomic"),
+    [("other", True), ("default", False)],
+    ids=["other database", "not atomic"],
+)
+def test_python_code_is_said_to_repeat_what_it_has_committed(
+    books: Books, alias: str, atomic: bool
+) -> None:
+    books.deploy(price=models.IntegerField())
+    books.insert(title="Emma", price=5)
+    books.add(migrations.RunPython(multiply_price_and_fail), atomic=atomic)
+
+    output = run("migrate", "--database", alias, status=1)
+    run("migrate", "--database", alias, status=1)
+
+    assert "may repeat whatever it has committed, in any database" in output
+    assert column("price") == [50_000]
+
+
+def test_reverse_code_is_said_to_repeat_what_it_has_committed(books: Books) -> None:
+    books.deploy(price=models.IntegerField())
+    books.insert(title="Emma", price=5)
+    books.add(migrations.RunPython(migrations.RunPython.noop, multiply_price_and_fail))
+    migrate("--database", "other")
+
+    output = run("migrate", "shop", "0001", "--database", "other", status=1)
+
+    assert "may repeat whatever it has committed, in any database" in output
+    assert column("price") == [500]
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        migrations.RunPython(migrations.RunPython.noop, multiply_price_and_fail),
+        migrations.RenameModel("Book", "Volume"),
+    ],
+    ids=["noop", "rename"],
+)
+def test_migration_that_runs_no_python_code_is_not_said_to_repeat_it(
+    books: Books, operation: Any, settings: Any
+) -> None:
+    """Django adds its own ``RunPython`` after a ``RenameModel``."""
+    settings.INSTALLED_APPS = ["django.contrib.contenttypes", *settings.INSTALLED_APPS]
+    books.deploy()
+    books.add(operation, migrations.RunSQL("DELETE FROM shop_missing"))
+
+    output = run("migrate", status=1)
+
+    assert "shop.0002_step failed" in output
+    assert "Python code" not in output
+
+
 def fail_after_commit(apps: Any, schema_editor: Any) -> None:
     transaction.on_commit(lambda: execute("DELETE FROM shop_missing"))
 
