@@ -7,7 +7,7 @@ from typing import Any
 
 from django.apps.registry import Apps
 from django.core.management import CommandError
-from django.db import DatabaseError, Error, IntegrityError, models
+from django.db import DatabaseError, Error, IntegrityError, NotSupportedError, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.database.backends import get_backend
@@ -47,7 +47,12 @@ class DatabaseQuorum(QuorumBackend):
             )
         with self._using_table():
             if not self._find_table():
-                self._create_table()
+                try:
+                    self._create_table()
+                except DatabaseError:
+                    # Another cluster may have created it first.
+                    if not self._find_table():
+                        raise
             with suppress(DatabaseError):  # The next command can delete them.
                 self._backend.execute(self._format(_DELETE_EXPIRED))
 
@@ -109,10 +114,11 @@ class DatabaseQuorum(QuorumBackend):
         ddl = self._backend.ddl
         sql = ddl.get_create_table_sql(QuorumRow) + ddl.get_grant_sql(self._table)
         try:
+            # A publication of all tables skips an unlogged one, which would otherwise
+            # stall the subscribers. If a crash empties it, a new round begins.
+            self._backend.execute_all(sql + ddl.get_unlogged_sql(self._table))
+        except NotSupportedError:
             self._backend.execute_all(sql)
-        except DatabaseError:
-            if not self._find_table():  # Another cluster may have created it first.
-                raise
 
     @contextmanager
     def _using_table(self) -> Iterator[None]:
