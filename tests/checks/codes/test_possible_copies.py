@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from django.db import migrations
 from django.db.migrations.operations.base import Operation
@@ -147,6 +149,63 @@ def test_no_note_for_operations_that_are_not_data_migrations(
     output = run("check_migrations") + migrate("--pre-deploy")
 
     assert "This deployment has both a data migration" not in output
+
+
+def test_no_note_for_sql_that_runs_once_the_column_is_gone(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.add(REMOVE_PAGES, UPDATE_TITLES, stage=Stage.POST_DEPLOY)
+    books.add(UPDATE_TITLES, stage=Stage.POST_DEPLOY)
+
+    output = run("check_migrations") + migrate("--pre-deploy")
+
+    assert "copy-then-drop" not in output
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [UPDATE_TITLES, REMOVE_PAGES],
+        [REMOVE_PAGES, UPDATE_TITLES, migrations.RemoveField("book", "words")],
+        [REMOVE_PAGES_FROM_STATE, UPDATE_TITLES],
+        [
+            migrations.RunSQL("CREATE TABLE saved AS SELECT id FROM shop_book", ""),
+            REMOVE_PAGES,
+            migrations.RunSQL("UPDATE shop_book SET words = (SELECT 1 FROM saved)", ""),
+        ],
+    ],
+    ids=["before the drop", "before another drop", "column stays", "saved first"],
+)
+def test_sql_that_can_still_read_the_data_is_suspected(
+    books: Books, operations: list[Operation]
+) -> None:
+    books.deploy(pages=IntegerField(null=True), words=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.add(*operations, stage=Stage.POST_DEPLOY)
+
+    assert find_warnings(migrate("--pre-deploy"), "copy-then-drop")
+
+
+def test_sql_after_a_drop_is_suspected_if_there_are_routers(
+    books: Books, settings: Any
+) -> None:
+    """A router may keep the column in a database that hasn't been migrated yet."""
+    books.deploy(pages=IntegerField(null=True))
+    books.add(REMOVE_PAGES, UPDATE_TITLES, stage=Stage.POST_DEPLOY)
+    settings.DATABASE_ROUTERS = [object()]
+
+    assert find_warnings(migrate("--pre-deploy"), "copy-then-drop")
+
+
+def test_sql_that_does_not_depend_on_the_drop_is_suspected(books: Books) -> None:
+    """The plan lists "press" first, but nothing makes it run before "shop"."""
+    fields: Any = [("id", IntegerField(primary_key=True)), ("n", IntegerField())]
+    books.project.add("press", "0001_post", [migrations.CreateModel("Post", fields)])
+    books.deploy()
+    books.project.add("press", "0002_remove", [migrations.RemoveField("post", "n")])
+    books.add(UPDATE_TITLES, stage=Stage.POST_DEPLOY)
+
+    assert find_warnings(migrate("--pre-deploy"), "copy-then-drop")
 
 
 def test_no_note_if_the_dropped_field_is_converted(books: Books) -> None:
