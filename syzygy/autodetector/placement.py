@@ -84,14 +84,25 @@ def _find_better_stage(
         return None if is_replaced else Stage.POST_DEPLOY
     if isinstance(info.operation, AlterModelOptions) and info.model:
         old_options = get_options(info.model, before.models)
-        if _becomes_managed(old_options, info.operation.options):
+        new_options = info.operation.options
+        if _becomes_managed(old_options, new_options):
             # Later migrations that change the model would have to wait too.
+            return Stage.PRE_DEPLOY
+        if _get_permissions(new_options) - _get_permissions(old_options):
+            # Django only creates a permission once its migration has been applied.
             return Stage.PRE_DEPLOY
     return None
 
 
 def _becomes_managed(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
     return bool(new.get("managed", True)) and not old.get("managed", True)
+
+
+def _get_permissions(options: Mapping[str, Any]) -> set[str]:
+    """Return a model's default actions and the codenames of its other permissions."""
+    actions = options.get("default_permissions", ("add", "change", "delete", "view"))
+    codenames = [codename for codename, _ in options.get("permissions", ())]
+    return {*actions, *codenames}
 
 
 def _is_index_in_the_way(

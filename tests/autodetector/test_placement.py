@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import pytest
 from django.apps import apps
@@ -244,13 +245,52 @@ def test_model_becomes_managed_before_the_rollout(books: Books) -> None:
     books.assert_same_as_django()
 
 
-def test_new_ordering_shares_a_file_with_a_removal(books: Books) -> None:
-    books.deploy(code=char())
+@pytest.mark.usefixtures("with_permissions")
+@pytest.mark.parametrize(
+    ("old", "new", "codename"),
+    [
+        pytest.param({}, {"permissions": [("lend", "Can lend")]}, "lend", id="custom"),
+        pytest.param({"default_permissions": ["add"]}, {}, "view_book", id="default"),
+    ],
+)
+def test_new_permission_exists_during_the_rollout(
+    project: Project, old: dict[str, Any], new: dict[str, Any], codename: str
+) -> None:
+    book = migrations.CreateModel("Book", [ID, ("code", char())], dict(old))
+    edit_models(project, shop=[book])
+    migrate()
+
+    edit_models(
+        project,
+        shop=[
+            migrations.AlterModelOptions("Book", new),
+            migrations.RemoveField("Book", "code"),
+        ],
+    )
+    migrate("--pre-deploy")
+
+    assert Permission.objects.filter(codename=codename).exists()
+    assert column("code") == []
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"permissions": [("lend", "Can lend")], "ordering": ["title"]},
+        {"permissions": [("lend", "May lend")]},
+        {},
+    ],
+    ids=["ordering", "reworded-permission", "removed-permission"],
+)
+def test_other_options_share_a_file_with_a_removal(
+    books: Books, options: dict[str, Any]
+) -> None:
+    books.deploy(options={"permissions": [("lend", "Can lend")]}, code=char())
 
     files = edit_models(
         books.project,
         shop=[
-            migrations.AlterModelOptions("Book", {"ordering": ["title"]}),
+            migrations.AlterModelOptions("Book", options),
             migrations.RemoveField("Book", "code"),
         ],
     )
