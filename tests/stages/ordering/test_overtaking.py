@@ -5,7 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from django.contrib.postgres.operations import CreateExtension, ValidateConstraint
+from django.contrib.postgres.operations import (
+    CreateCollation,
+    CreateExtension,
+    RemoveCollation,
+    TrigramExtension,
+    ValidateConstraint,
+)
 from django.db import connection, migrations
 from django.db.backends.utils import truncate_name
 from django.db.migrations.operations.base import Operation
@@ -24,6 +30,7 @@ from syzygy.stages.ordering.overtaking import can_swap
 from tests.support.books import Books
 from tests.support.commands import migrate
 from tests.support.fields import char, money, refer
+from tests.support.marks import only_postgresql
 from tests.support.sql import applied, column, query
 
 
@@ -459,3 +466,59 @@ def test_rename_waits_for_the_deletion_of_a_subclass_in_another_app(
     migrate()
 
     books.assert_same_as_django()
+
+
+# Extensions and collations
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("creation", "sql"),
+    [
+        (TrigramExtension(), "SELECT title FROM shop_book ORDER BY title <-> 'Em'"),
+        (
+            CreateCollation("plain", "C"),
+            "SELECT title FROM shop_book ORDER BY title COLLATE plain",
+        ),
+    ],
+    ids=["extension", "collation"],
+)
+def test_new_release_has_an_extension_that_follows_a_removal(
+    books: Books, creation: Operation, sql: str
+) -> None:
+    books.deploy(code=char())
+    books.insert(title="Emma", code="e")
+    books.add(migrations.RemoveField("Book", "code"))
+    books.add(creation)
+
+    migrate("--pre-deploy")
+
+    assert query(sql) == [("Emma",)]
+    assert column("code") == ["e"]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    ("later", "earlier", "expected"),
+    [
+        (TrigramExtension(), migrations.RemoveField("Book", "extension"), True),
+        (TrigramExtension(), migrations.RunSQL("UPDATE shop_book SET n = n"), True),
+        (TrigramExtension(), migrations.RunPython(delete_books), True),
+        (TrigramExtension(), migrations.RunSQL("DROP EXTENSION pg_trgm"), False),
+        (CreateExtension("earthdistance"), CreateExtension("cube"), False),
+        (CreateCollation("plain", "C"), RemoveCollation("plain", "POSIX"), False),
+        (
+            CreateCollation("plain", "C"),
+            migrations.RunSQL("DROP COLLATION plain"),
+            False,
+        ),
+        (RemoveCollation("plain", "C"), migrations.RemoveField("Book", "n"), False),
+    ],
+)
+def test_extension_or_collation_only_waits_for_others_of_its_kind(
+    later: Operation, earlier: Operation, expected: bool
+) -> None:
+    assert can_run_ahead(later, of=earlier) is expected
