@@ -28,9 +28,10 @@ from django.db.models import (
 from syzygy.analysis.operation_info import analyze
 from syzygy.stages.ordering.overtaking import can_swap
 from tests.support.books import Books
-from tests.support.commands import migrate
+from tests.support.commands import migrate, refusal, roll_out
 from tests.support.fields import char, money, refer
 from tests.support.marks import only_postgresql
+from tests.support.rollbacks import without
 from tests.support.sql import applied, column, query
 
 
@@ -522,3 +523,63 @@ def test_extension_or_collation_only_waits_for_others_of_its_kind(
     later: Operation, earlier: Operation, expected: bool
 ) -> None:
     assert can_run_ahead(later, of=earlier) is expected
+
+
+# SQL that builds an index concurrently
+
+BUILD_PARTIAL_INDEX = (
+    "CREATE INDEX CONCURRENTLY IF NOT EXISTS by_title ON shop_book (title) "
+    "WHERE title <> ''"
+)
+
+
+@only_postgresql
+def test_index_is_removed_before_sql_builds_it_again(books: Books) -> None:
+    books.deploy(options={"indexes": [Index(fields=["title"], name="by_title")]})
+    books.insert(title="Emma")
+    books.add(migrations.RemoveIndex("Book", "by_title"))
+    books.add(migrations.RunSQL(BUILD_PARTIAL_INDEX, ""), atomic=False)
+
+    roll_out()
+
+    [(sql,)] = query("SELECT indexdef FROM pg_indexes WHERE indexname = 'by_title'")
+    assert "WHERE" in sql
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_sql_cannot_build_an_index_again_if_its_removal_has_to_wait(
+    books: Books,
+) -> None:
+    index = Index(fields=["title"], name="by_title")
+    books.deploy(options={"indexes": [index]}, code=char())
+    books.add(
+        migrations.RemoveIndex("Book", "by_title"),
+        migrations.RemoveField("Book", "code"),
+    )
+    books.add(migrations.RunSQL(BUILD_PARTIAL_INDEX, ""), name="build", atomic=False)
+
+    assert "Deploy shop.0002_step in an earlier release" in refusal()
+
+    with without(books, "shop.0003_build"):
+        roll_out()
+    roll_out()
+
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    ("earlier", "expected"),
+    [
+        (migrations.RemoveIndex("Book", "by_title"), False),
+        (migrations.RemoveConstraint("Book", "by_title"), False),
+        (migrations.RenameIndex("Book", new_name="old", old_name="by_title"), False),
+        (migrations.RemoveIndex("Book", "by_code"), True),
+        (migrations.RenameIndex("Book", new_name="old", old_name="by_code"), True),
+        (migrations.AlterField("Book", "title", char()), True),
+    ],
+)
+def test_sql_only_builds_an_index_ahead_of_operations_that_do_not_name_it(
+    earlier: Operation, expected: bool
+) -> None:
+    assert can_run_ahead(migrations.RunSQL(BUILD_PARTIAL_INDEX), of=earlier) is expected
