@@ -1,18 +1,19 @@
-"""A model that's removed from the state alone keeps its foreign key constraints."""
+"""A model that moves in the state alone keeps its table and that table's keys."""
 
 import re
 from typing import Any
 
 import pytest
 from django.db import IntegrityError, migrations
-from django.db.models import IntegerField
+from django.db.models import BigAutoField, IntegerField
 
+from syzygy.operations import Backfill
 from tests.support.books import Books
 from tests.support.commands import migrate, roll_out
 from tests.support.diagnostics import refused_with
-from tests.support.fields import refer
+from tests.support.fields import char, refer
 from tests.support.rollbacks import old_release
-from tests.support.sql import execute
+from tests.support.sql import applied, column, execute
 
 
 @pytest.mark.parametrize(
@@ -132,3 +133,83 @@ def test_advice_names_the_constraints_that_are_not_restored(books: Books) -> Non
     # Run the SQL that the error suggests.
     execute(re.findall("DELETE FROM [^;]*", str(error.value))[0])
     migrate()
+
+
+def replace_book_with_unmanaged_novel(books: Books) -> None:
+    """Write a migration that replaces ``Book(pages)`` without touching its table."""
+    fields: Any = [
+        ("id", BigAutoField(primary_key=True)),
+        ("title", char()),
+        ("pages", IntegerField(null=True)),
+    ]
+    options = {"db_table": "shop_book", "managed": False}
+    books.add(
+        migrations.AlterModelOptions("Book", {"managed": False}),
+        migrations.DeleteModel("Book"),
+        migrations.CreateModel("Novel", fields, options),
+    )
+
+
+@pytest.mark.parametrize(
+    "make_managed",
+    [
+        migrations.AlterModelOptions("Novel", {}),
+        migrations.SeparateDatabaseAndState(
+            state_operations=[migrations.AlterModelOptions("Novel", {"managed": True})]
+        ),
+    ],
+    ids=["plain", "state-only"],
+)
+def test_table_that_an_unmanaged_model_takes_over_keeps_its_column_for_the_rollout(
+    books: Books, make_managed: Any
+) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="Emma", pages=474)
+    replace_book_with_unmanaged_novel(books)
+    books.add(make_managed)
+    books.add(migrations.RemoveField("Novel", "pages"))
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002", "0003"]
+    assert column("pages") == [474]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        migrations.RunSQL("CREATE UNIQUE INDEX one_title ON shop_book (title)", ""),
+        Backfill("Novel", "pages", 0),
+    ],
+    ids=["unique-index", "backfill"],
+)
+def test_old_release_still_writes_to_a_table_that_an_unmanaged_model_takes_over(
+    books: Books, operation: Any
+) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    replace_book_with_unmanaged_novel(books)
+    books.add(migrations.AlterModelOptions("Novel", {}))
+    books.add(operation, atomic=False)
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002", "0003"]
+
+
+def test_new_table_is_still_new_after_its_model_was_unmanaged(books: Books) -> None:
+    """The old release doesn't use the table, so its column can be renamed."""
+    books.deploy()
+    fields: Any = [("id", BigAutoField(primary_key=True)), ("size", IntegerField())]
+    books.add(migrations.CreateModel("Note", fields))
+    books.add(migrations.AlterModelOptions("Note", {"managed": False}))
+    books.add(migrations.AlterModelOptions("Note", {}))
+    books.add(migrations.RenameField("Note", "size", "length"))
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002", "0003", "0004", "0005"]
+    books.assert_same_as_django()
