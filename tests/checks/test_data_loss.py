@@ -171,6 +171,27 @@ def test_rollback_does_not_warn_if_the_old_column_gets_its_values(
     assert column("total") == [1, None]
 
 
+def test_rollback_does_not_warn_if_the_old_column_only_left_the_state(
+    books: Books,
+) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.add(
+        migrations.AddField("Book", "total", models.IntegerField(null=True)),
+        migrations.RunSQL("UPDATE shop_book SET total = pages", ""),
+        stage=Stage.PRE_DEPLOY,
+        ignore="copy-then-drop",
+    )
+    removal = migrations.RemoveField("Book", "pages")
+    books.add(migrations.RunSQL("", "", state_operations=[removal]))
+    migrate()
+
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert "only copy" not in output
+    assert column("pages") == [1]
+
+
 @pytest.mark.parametrize(
     "restriction",
     [

@@ -10,11 +10,12 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import DeleteModel, Migration, SeparateDatabaseAndState
+from django.db.migrations import DeleteModel, Migration
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.states import ModelKey, advance, get_models_by_key
 from syzygy.database.journal.records import Entry, EntryKey, EntryStatus
 from syzygy.database.journal.tables import Journal
@@ -59,12 +60,12 @@ def select_staying(changes: TemporaryChanges, migration: Migration) -> Temporary
 def _find_moved_models(migration: Migration) -> set[ModelKey]:
     """Return the models that a migration deletes from the state only."""
     moved = set()
-    for operation in migration.operations:
-        if not isinstance(operation, SeparateDatabaseAndState):
+    for info in analyze(migration.operations, migration.app_label):
+        if not info.has_separate_state:
             continue
-        for state_operation in operation.state_operations:
-            if isinstance(state_operation, DeleteModel):
-                moved.add((migration.app_label, state_operation.name_lower))
+        for nested in info.state_operations:
+            if isinstance(nested.operation, DeleteModel):
+                moved.add((migration.app_label, nested.operation.name_lower))
     return moved
 
 

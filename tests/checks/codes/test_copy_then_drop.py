@@ -331,6 +331,10 @@ def create_label_joining_tag_and_book(key_options: str, meta: dict[str, str]) ->
             COPY_PAGES_TO_TOTAL,
             f"migrations.SeparateDatabaseAndState(state_operations=[{REMOVE_PAGES}])",
         ),
+        (
+            COPY_PAGES_TO_TOTAL,
+            f"migrations.RunSQL('', state_operations=[{REMOVE_PAGES}])",
+        ),
     ],
 )
 def test_drop_after_a_copy_is_refused(books: Books, copy: str, drop: str) -> None:
@@ -631,29 +635,29 @@ def test_copy_that_sorts_before_another_apps_drop_is_refused(
         assert find_diagnostics(message, "error", "copy-then-drop")
 
 
-def test_model_that_moves_to_another_app_is_not_dropped(books: Books) -> None:
+@pytest.mark.parametrize(
+    "in_state",
+    [
+        "migrations.SeparateDatabaseAndState(state_operations=[{}])",
+        "migrations.RunSQL('', '', state_operations=[{}])",
+    ],
+    ids=["separate", "noop-sql"],
+)
+def test_model_that_moves_to_another_app_is_not_dropped(
+    books: Books, in_state: str
+) -> None:
     """Migration 2 reads ``pages``, and then "press" takes over the same table."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     write(books, 2, run_python_selecting("Book", "pages"), "stage = Stage.PRE_DEPLOY")
     delete = "migrations.DeleteModel('Book')"
-    write(
-        books,
-        3,
-        f"migrations.SeparateDatabaseAndState([], [{delete}])",
-        "stage = Stage.POST_DEPLOY",
-    )
+    write(books, 3, in_state.format(delete), "stage = Stage.POST_DEPLOY")
     create = """migrations.CreateModel(
         "Book",
         [("id", models.BigAutoField(primary_key=True))],
         {"db_table": "shop_book"},
     )"""
-    write_in_press(
-        books,
-        1,
-        f"migrations.SeparateDatabaseAndState([], [{create}])",
-        "stage = Stage.PRE_DEPLOY",
-    )
+    write_in_press(books, 1, in_state.format(create), "stage = Stage.PRE_DEPLOY")
 
     assert not find_diagnostics(run("check_migrations"), "error", "copy-then-drop")
 

@@ -6,20 +6,25 @@ from typing import Any
 
 import pytest
 from django.db import IntegrityError, migrations
-from django.db.models import IntegerField, UniqueConstraint
+from django.db.models import BigAutoField, IntegerField, UniqueConstraint
 
 from syzygy import Stage
 from tests.settings import VENDOR
 from tests.support.books import Books
-from tests.support.commands import migrate, read_status, roll_out
+from tests.support.commands import migrate, read_status, refusal, roll_out, run
+from tests.support.diagnostics import find_codes
 from tests.support.fields import char, refer
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sql import column, execute
+from tests.support.sql import applied, column, execute
 
 
 def state_only(*operations: Any) -> Any:
     return migrations.SeparateDatabaseAndState(state_operations=list(operations))
+
+
+def noop_sql(*operations: Any) -> Any:
+    return migrations.RunSQL("", "", state_operations=list(operations))
 
 
 @pytest.mark.parametrize(
@@ -287,3 +292,95 @@ def test_default_that_nested_sql_sets_stays(books: Books) -> None:
     roll_out()
 
     books.assert_same_as_django()
+
+
+def test_required_field_that_noop_sql_removes_may_be_omitted(books: Books) -> None:
+    books.deploy(size=IntegerField())
+    books.insert(title="a", size=3)
+    books.add(noop_sql(migrations.RemoveField("book", "size")))
+    books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN size"))
+
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('new release')")
+    execute("INSERT INTO shop_book (title, size) VALUES ('old release', 4)")
+    migrate()
+
+    assert column("title") == ["a", "new release", "old release"]
+    books.execute_in_both("DELETE FROM shop_book WHERE title <> 'a'")
+    books.assert_same_as_django()
+
+
+def test_table_of_a_model_that_noop_sql_moves_is_not_new(books: Books) -> None:
+    books.deploy(size=IntegerField(null=True))
+    books.insert(title="a", size=3)
+    fields: Any = [
+        ("id", BigAutoField(primary_key=True)),
+        ("title", char()),
+        ("size", IntegerField(null=True)),
+    ]
+    books.add(
+        noop_sql(
+            migrations.DeleteModel("Book"),
+            migrations.CreateModel("Novel", fields, {"db_table": "shop_book"}),
+        )
+    )
+    books.add(migrations.RemoveField("Novel", "size"))
+
+    migrate("--pre-deploy")
+
+    assert column("size") == [3]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize("wrap", [state_only, noop_sql])
+def test_required_field_cannot_leave_the_state_beside_an_addition(
+    books: Books, wrap: Any
+) -> None:
+    books.deploy(size=IntegerField())
+    books.add(
+        migrations.AddField("book", "total", IntegerField(null=True)),
+        wrap(migrations.RemoveField("book", "size")),
+    )
+
+    assert find_codes(refusal(), "error") == ["ambiguous-stage"]
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [migrations.RemoveField("book", "pages")],
+        [
+            migrations.RemoveField("book", "size"),
+            migrations.AddField("book", "length", IntegerField(db_column="size")),
+        ],
+    ],
+    ids=["nullable", "taken-over"],
+)
+def test_column_that_needs_no_change_can_leave_the_state_beside_an_addition(
+    books: Books, operations: Any
+) -> None:
+    books.deploy(size=IntegerField(), pages=IntegerField(null=True))
+    books.insert(title="a", size=3, pages=4)
+    books.add(
+        migrations.AddField("book", "total", IntegerField(null=True)),
+        noop_sql(*operations),
+    )
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002"]
+    books.assert_same_as_django()
+
+
+def test_noop_sql_is_not_mistaken_for_a_backfill(books: Books) -> None:
+    books.deploy(size=IntegerField())
+    books.add(migrations.AddField("book", "total", IntegerField(null=True)))
+    books.add(noop_sql(migrations.RemoveField("book", "size")))
+    books.add(migrations.AlterField("book", "total", IntegerField()))
+
+    report = run("check_migrations", status=1)
+
+    assert find_codes(report, "error") == ["nulls-not-filled"]

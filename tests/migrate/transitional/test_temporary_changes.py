@@ -500,7 +500,17 @@ def test_status_never_advises_to_roll_back_the_next_release(books: Books) -> Non
     assert "--rollback-to" not in read_status()["next"]
 
 
-def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> None:
+@pytest.mark.parametrize(
+    "deletion",
+    [
+        migrations.SeparateDatabaseAndState([], [migrations.DeleteModel("Book")]),
+        migrations.RunSQL("", "", state_operations=[migrations.DeleteModel("Book")]),
+    ],
+    ids=["separate", "noop-sql"],
+)
+def test_default_ends_after_its_model_has_moved_to_another_app(
+    books: Books, deletion: Any
+) -> None:
     """Book moves to "press" in the deployment that gives size a temporary default.
 
     The default must still be dropped, so an INSERT without a size fails in the end.
@@ -509,13 +519,7 @@ def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> 
     books.insert(title="a")
     size = IntegerField(default=3)
     books.add(migrations.AddField("Book", "size", size))
-    books.add(
-        migrations.SeparateDatabaseAndState(
-            state_operations=[migrations.DeleteModel("Book")]
-        ),
-        name="move",
-        stage=Stage.PRE_DEPLOY,
-    )
+    books.add(deletion, name="move", stage=Stage.PRE_DEPLOY)
     fields: Any = [
         ("id", BigAutoField(primary_key=True)),
         ("title", char()),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
 import pytest
 from django.db import migrations
@@ -93,6 +94,34 @@ def test_rollback_is_refused_until_the_keys_of_a_join_table_are_restored(
     migrate("shop", "0003_link")
     migrate("--rollback-to", old_release())
     assert applied() == ["0001", "0002"]
+    assert schema() == original
+
+
+def test_rollback_is_refused_if_noop_sql_takes_over_the_table(books: Books) -> None:
+    deploy_books_with_tags(books)
+    original = schema()
+    fields: Any = [
+        ("id", BigAutoField(primary_key=True)),
+        ("book", ForeignKey("shop.Book", CASCADE)),
+        ("tag", ForeignKey("shop.Tag", CASCADE)),
+    ]
+    options = {"db_table": "shop_book_tags", "unique_together": {("book", "tag")}}
+    tags: Any = ManyToManyField("shop.Tag", through="shop.Link")
+    take_over = [
+        migrations.CreateModel("Link", fields, options),
+        migrations.AlterField("Book", "tags", tags),
+    ]
+    books.add(migrations.RunSQL("", "", state_operations=take_over), name="link")
+    books.add(migrations.AlterUniqueTogether("Link", set()))
+    books.add(migrations.RemoveField("Link", "tag"))
+    migrate()
+
+    assert_rollback_is_refused(
+        "relaxed-table", advice='Run "migrate shop 0003_link" first'
+    )
+
+    migrate("shop", "0003_link")
+    migrate("--rollback-to", old_release())
     assert schema() == original
 
 
