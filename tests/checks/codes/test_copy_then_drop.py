@@ -100,6 +100,12 @@ class Copy(migrations.operations.base.Operation):
 
     def database_forwards(self, app_label, editor, before, after):
         copy(before.apps, editor)
+
+class Retire(migrations.operations.base.Operation):
+    state_operations = [migrations.RemoveField("book", "pages")]
+
+    def state_forwards(self, app_label, state):
+        self.state_operations[0].state_forwards(app_label, state)
 """
 )
 FUNCTIONS_THAT_LEAVE_PAGES_ALONE = (
@@ -335,6 +341,17 @@ def create_label_joining_tag_and_book(key_options: str, meta: dict[str, str]) ->
             COPY_PAGES_TO_TOTAL,
             f"migrations.RunSQL('', state_operations=[{REMOVE_PAGES}])",
         ),
+        (
+            COPY_PAGES_TO_TOTAL,
+            "migrations.RunSQL('ALTER TABLE shop_book ALTER pages DROP NOT NULL', "
+            f"state_operations=[{REMOVE_PAGES}])",
+        ),
+        (
+            COPY_PAGES_TO_TOTAL,
+            "migrations.RunSQL('ALTER TABLE shop_book DROP COLUMN title', "
+            f"state_operations=[{REMOVE_PAGES}])",
+        ),
+        (COPY_PAGES_TO_TOTAL, "Retire()"),
     ],
 )
 def test_drop_after_a_copy_is_refused(books: Books, copy: str, drop: str) -> None:
@@ -353,7 +370,7 @@ def test_drop_after_a_copy_is_refused(books: Books, copy: str, drop: str) -> Non
         "stage = Stage.PRE_DEPLOY",
         head=FUNCTIONS_THAT_READ_PAGES,
     )
-    write(books, 3, drop)
+    write(books, 3, drop, head=FUNCTIONS_THAT_READ_PAGES)
 
     for message in (run("check_migrations", status=1), refusal()):
         assert find_diagnostics(message, "error", "copy-then-drop")
@@ -635,13 +652,34 @@ def test_copy_that_sorts_before_another_apps_drop_is_refused(
         assert find_diagnostics(message, "error", "copy-then-drop")
 
 
+def test_column_that_another_field_takes_over_is_not_dropped(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.add(
+        migrations.AddField("book", "total", IntegerField(null=True)),
+        migrations.RunSQL("UPDATE shop_book SET total = pages", ""),
+        stage=Stage.PRE_DEPLOY,
+    )
+    rename = [
+        migrations.RemoveField("book", "pages"),
+        migrations.AddField("book", "size", IntegerField(null=True, db_column="pages")),
+    ]
+    books.add(migrations.RunSQL("", "", state_operations=rename))
+
+    migrate("--pre-deploy")
+    migrate()
+
+    books.assert_same_as_django()
+
+
 @pytest.mark.parametrize(
     "in_state",
     [
         "migrations.SeparateDatabaseAndState(state_operations=[{}])",
         "migrations.RunSQL('', '', state_operations=[{}])",
+        "migrations.RunSQL('SELECT 1', '', state_operations=[{}])",
     ],
-    ids=["separate", "noop-sql"],
+    ids=["separate", "noop-sql", "sql"],
 )
 def test_model_that_moves_to_another_app_is_not_dropped(
     books: Books, in_state: str
@@ -657,7 +695,12 @@ def test_model_that_moves_to_another_app_is_not_dropped(
         [("id", models.BigAutoField(primary_key=True))],
         {"db_table": "shop_book"},
     )"""
-    write_in_press(books, 1, in_state.format(create), "stage = Stage.PRE_DEPLOY")
+    write_in_press(
+        books,
+        1,
+        f"migrations.SeparateDatabaseAndState([], [{create}])",
+        "stage = Stage.PRE_DEPLOY",
+    )
 
     assert not find_diagnostics(run("check_migrations"), "error", "copy-then-drop")
 
