@@ -9,6 +9,8 @@ An ``AlterModelOptions`` lists all the options that a model has from then on. So
 to tell whether a model becomes managed or always was.
 """
 
+from collections.abc import Container
+
 from django.db.migrations import AlterModelOptions, CreateModel, Migration
 from django.db.migrations.graph import MigrationGraph
 
@@ -31,19 +33,15 @@ def stops_managing(info: OperationInfo, other: OperationInfo) -> bool:
 
 
 def starts_managing(
-    graph: MigrationGraph, migration: Migration, other: Migration
+    graph: MigrationGraph, migration: Migration, models: Container[ModelKey]
 ) -> bool:
-    """Return whether a migration makes a model managed that ``other`` also changes."""
-    if migration.app_label != other.app_label:
-        return False
+    """Return whether a migration makes one of these models managed."""
     for info in analyze_migration(migration):
         operation, model = info.operation, info.model
-        if not isinstance(operation, AlterModelOptions) or model is None:
+        if not (isinstance(operation, AlterModelOptions) and model and model in models):
             continue
-        if not operation.options.get("managed", True):
-            continue
-        is_shared = any(change.model == model for change in analyze_migration(other))
-        if is_shared and not _was_managed(graph, migration, model):
+        is_managed = operation.options.get("managed", True)
+        if is_managed and not _was_managed(graph, migration, model):
             return True
     return False
 
