@@ -95,7 +95,8 @@ def test_settings_that_a_page_names_exist(page: Path) -> None:
     text = page.read_text()
     names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text))
 
-    assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB", "SYZYGY_TEST_TERMINAL"}
+    others = {"MIGRATION_MODULES", "SYZYGY_TEST_DB", "SYZYGY_TEST_TERMINAL"}
+    assert names <= {*conf.SETTINGS, *others}
 
 
 @pytest.mark.slow
