@@ -152,7 +152,8 @@ SELECT_TITLES = "/* Not SELECT * FROM shop_book. */ SELECT title FROM shop_book"
 UNUSED = "SELECT * FROM shop_book"
 
 def executes_harmless_constant(apps, editor):
-    editor.execute(SELECT_TITLES)
+    with editor.connection.cursor() as cursor:
+        cursor.execute(SELECT_TITLES)
 
 @transaction.atomic
 @transaction.atomic(
