@@ -17,7 +17,18 @@ from django.db import (
     transaction,
 )
 from django.db.migrations.loader import MigrationLoader
-from django.db.models import Count, F, Q, Window
+from django.db.models import (
+    Count,
+    Exists,
+    F,
+    FilteredRelation,
+    Min,
+    OuterRef,
+    Q,
+    Subquery,
+    Window,
+)
+from django.db.models.functions import RowNumber
 from django.db.models.lookups import GreaterThan
 from django.db.models.signals import post_save
 from django.db.transaction import TransactionManagementError
@@ -30,7 +41,7 @@ from tests.support.books import Books
 from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.interference import before_statement, other_session
-from tests.support.marks import only_mysql, only_servers
+from tests.support.marks import only_mysql, only_postgresql, only_servers
 from tests.support.sql import column, execute, query
 
 SELECT_FOR_UPDATE = r"SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
@@ -818,3 +829,284 @@ def test_function_may_delete_a_one_to_one_row(books: Books) -> None:
     for_each_batch(get_model("Recall").objects.filter(pk__isnull=False), delete_books)
 
     assert column("id") == [6]
+
+
+# Subqueries.
+
+
+def get_keys_of_first(rows: Any, *, each: str) -> Any:
+    """Return a subquery for the lowest key with each value of a field."""
+    return rows.order_by().values(each).annotate(first=Min("pk")).values("first")
+
+
+READING_SHELVES: dict[str, Callable[[Any, Any], Q]] = {
+    "in": lambda books, shelves: Q(shelf__in=shelves.filter(is_open=True)),
+    "in, without a filter": lambda books, shelves: Q(shelf__in=shelves.all()),
+    "exists": lambda books, shelves: Q(Exists(shelves.filter(pk=OuterRef("shelf")))),
+    "exists, without a filter": lambda books, shelves: Q(Exists(shelves.all())),
+    "exact": lambda books, shelves: Q(shelf=Subquery(shelves.values("pk")[:1])),
+    "arithmetic": lambda books, shelves: Q(
+        copies__lt=Subquery(shelves.values("count")) + 1
+    ),
+    "list": lambda books, shelves: Q(copies__in=[7, Subquery(shelves.values("count"))]),
+    "or": lambda books, shelves: Q(copies=7) | Q(shelf__in=shelves.all()),
+    "not": lambda books, shelves: ~Q(shelf__in=shelves.filter(is_open=False)),
+    "nested": lambda books, shelves: Q(pk__in=books.filter(shelf__in=shelves.all())),
+    "joined in a subquery": lambda books, shelves: Q(
+        pk__in=books.filter(shelf__is_open=True)
+    ),
+    "selected by a subquery": lambda books, shelves: Q(
+        copies=books.filter(pk=OuterRef("pk")).values(
+            count=Subquery(shelves.values("count"))
+        )[:1]
+    ),
+}
+
+
+@pytest.mark.parametrize("name", READING_SHELVES)
+def test_write_to_a_table_that_a_subquery_reads_is_refused(
+    six_books: Any, name: str
+) -> None:
+    """Each filter selects all six books, depending on the shelf that they share."""
+    shelves = six_books.model.shelf.field.related_model.objects
+    condition = READING_SHELVES[name](six_books, shelves)
+
+    def close_shelves(batch: Any) -> None:
+        add_copy_and_mark_done(batch)
+        shelves.update(is_open=False)
+
+    with refused_with("dependent-batches") as raised:
+        for_each_batch(six_books.filter(condition, is_done=False), close_shelves)
+
+    assert "writes to shop_shelf" in str(raised.value)
+    assert column("copies") == [0, 0, 0, 0, 0, 0]
+    assert shelves.get().is_open
+
+
+def test_subquery_may_read_a_table_that_the_function_leaves_alone(
+    six_books: Any,
+) -> None:
+    open_shelves = get_model("Shelf").objects.filter(is_open=True).values("pk")
+
+    for_each_batch(
+        six_books.filter(is_done=False, shelf__in=open_shelves), add_copy_and_mark_done
+    )
+
+    assert column("copies") == [1, 1, 1, 1, 1, 1]
+
+
+def test_write_to_a_table_that_a_filtered_relation_reads_is_refused(
+    six_books: Any,
+) -> None:
+    execute("INSERT INTO shop_note (book_id) SELECT id FROM shop_book")
+    shelves = get_model("Shelf").objects
+    count = Subquery(shelves.values("count"))
+    notes = FilteredRelation("note", condition=Q(note__id__gt=count))
+
+    with refused_with("dependent-batches"):
+        for_each_batch(
+            six_books.alias(notes=notes).filter(notes__isnull=False),
+            lambda batch: shelves.update(count=100),
+        )
+
+    assert shelves.get().count == 0
+
+
+READING_OTHER_BOOKS: dict[str, Callable[[Any], Any]] = {
+    "on a shelf without finished books": lambda books: books.exclude(
+        shelf__book__is_done=True
+    ),
+    "first of each title": lambda books: books.filter(
+        pk__in=get_keys_of_first(books, each="title")
+    ),
+    "all but the first of each title": lambda books: books.exclude(
+        pk__in=get_keys_of_first(books, each="title")
+    ),
+    "with an older duplicate": lambda books: books.filter(
+        Exists(books.filter(title=OuterRef("title"), pk__lt=OuterRef("pk")))
+    ),
+    "without a sequel": lambda books: books.exclude(
+        Exists(books.filter(prequel=OuterRef("pk")))
+    ),
+    "not a prequel": lambda books: books.exclude(
+        pk__in=books.filter(prequel__isnull=False).values("prequel")
+    ),
+    "itself or a finished book": lambda books: books.filter(
+        Exists(books.filter(Q(pk=OuterRef("pk")) | Q(is_done=True)))
+    ),
+    "ranked": lambda books: books.filter(
+        pk__in=books.alias(rank=Window(RowNumber(), order_by="pk")).filter(rank__lte=5)
+    ),
+    "union": lambda books: books.filter(
+        pk__in=books.order_by()
+        .filter(is_done=False)
+        .values("pk")
+        .union(books.order_by().values("prequel"))
+    ),
+}
+
+
+@pytest.mark.parametrize("name", READING_OTHER_BOOKS)
+def test_write_is_refused_if_a_subquery_reads_other_rows_of_the_table(
+    six_books: Any, name: str
+) -> None:
+    """Whether each of the six books is selected depends on the other five."""
+    queryset = READING_OTHER_BOOKS[name](six_books).filter(is_done=False)
+
+    with refused_with("dependent-batches") as raised:
+        for_each_batch(queryset, add_copy_and_mark_done)
+
+    assert "writes to shop_book" in str(raised.value)
+    assert column("copies") == [0, 0, 0, 0, 0, 0]
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "pick_one",
+    [lambda books: books[:1], lambda books: books.order_by("title").distinct("title")],
+    ids=["slice", "distinct"],
+)
+def test_write_is_refused_if_a_subquery_picks_among_the_rows(
+    six_books: Any, pick_one: Callable[[Any], Any]
+) -> None:
+    """Once that book is finished, the subquery would pick another one."""
+    one_book = pick_one(six_books.filter(is_done=False))
+
+    with refused_with("dependent-batches"):
+        for_each_batch(six_books.filter(pk__in=one_book), add_copy_and_mark_done)
+
+    assert column("copies") == [0, 0, 0, 0, 0, 0]
+
+
+WITHOUT_NOTES: dict[str, Callable[[Any, Any], Any]] = {
+    "exists": lambda books, notes: books.exclude(
+        Exists(notes.filter(book=OuterRef("pk")))
+    ),
+    "in": lambda books, notes: books.exclude(pk__in=notes.values("book")),
+    "in a Subquery": lambda books, notes: books.exclude(
+        pk__in=Subquery(notes.values("book"))
+    ),
+    "exclude": lambda books, notes: books.exclude(note__id__gt=0),
+    "exclude with an outer join": lambda books, notes: books.exclude(
+        note__isnull=False
+    ),
+    "annotation": lambda books, notes: books.annotate(
+        first_note=Subquery(notes.filter(book=OuterRef("pk")).values("pk")[:1])
+    ).filter(first_note=None),
+    "the book itself": lambda books, notes: books.filter(
+        pk__in=books.filter(note=None)
+    ),
+    "nested": lambda books, notes: books.filter(
+        pk__in=books.exclude(Exists(notes.filter(book=OuterRef("pk"))))
+    ),
+    "or": lambda books, notes: (
+        books.filter(copies=7) | books.exclude(pk__in=notes.values("book"))
+    ),
+    "raw SQL": lambda books, notes: books.extra(where=["copies = 0"]),
+}
+
+
+@pytest.mark.parametrize("name", WITHOUT_NOTES)
+def test_subquery_may_read_each_row_and_its_own_related_rows(
+    six_books: Any, name: str
+) -> None:
+    """Each queryset selects the six books until they have a note and a copy."""
+    queryset = WITHOUT_NOTES[name](six_books, get_model("Note").objects)
+
+    def add_note_and_copy(batch: Any) -> None:
+        for book in batch:
+            book.note_set.create()
+            book.copies += 1
+            book.save()
+
+    for_each_batch(queryset, add_note_and_copy)
+
+    assert column("copies") == [1, 1, 1, 1, 1, 1]
+    assert query("SELECT COUNT(*), COUNT(DISTINCT book_id) FROM shop_note") == [(6, 6)]
+
+
+def test_subquery_may_read_the_links_of_each_row(books: Books, six_books: Any) -> None:
+    """Django writes ``exclude()`` across a many-to-many field as a subquery."""
+    displays: Any = models.ManyToManyField("shop.Shelf", related_name="displayed")
+    books.add(migrations.AddField("Book", "displays", displays))
+    migrate()
+
+    def display(batch: Any) -> None:
+        for book in batch:
+            book.displays.add(1)
+
+    for_each_batch(get_model("Book").objects.exclude(displays__is_open=True), display)
+
+    assert query("SELECT COUNT(*) FROM shop_book_displays") == [(6,)]
+
+
+def test_write_is_refused_if_a_column_that_is_not_unique_matches_related_rows(
+    six_books: Any,
+) -> None:
+    """All six books have 0 copies, so they all depend on the same shelf's count."""
+    shelves = get_model("Shelf").objects
+
+    with refused_with("dependent-batches"):
+        for_each_batch(
+            six_books.filter(copies__in=shelves.values("count")),
+            lambda batch: shelves.update(count=100),
+        )
+
+    assert shelves.get().count == 0
+
+
+@pytest.mark.parametrize(
+    "without_sequels",
+    [
+        lambda novels: novels.filter(book=None),
+        lambda novels: novels.exclude(book__title="Emma"),
+    ],
+    ids=["join", "subquery"],
+)
+@pytest.mark.usefixtures("six_books")
+def test_write_is_refused_if_the_filter_reads_other_rows_of_a_parent_model(
+    books: Books, without_sequels: Callable[[Any], Any]
+) -> None:
+    """All six books are novels, and book 1 is the sequel of book 6. Clearing that in
+    the first batch would make book 6 match too.
+    """
+    link = models.OneToOneField(
+        "shop.Book", models.CASCADE, parent_link=True, primary_key=True
+    )
+    books.add(
+        migrations.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",))
+    )
+    migrate()
+    execute("INSERT INTO shop_novel SELECT id FROM shop_book")
+    execute("UPDATE shop_book SET prequel_id = 6 WHERE id = 1")
+    novels = without_sequels(get_model("Novel").objects).filter(is_done=False)
+
+    def clear_prequels(batch: Any) -> None:
+        for novel in batch:
+            novel.prequel = None
+            novel.is_done = True
+            novel.save()
+
+    with refused_with("dependent-batches"):
+        for_each_batch(novels, clear_prequels)
+
+    assert column("prequel_id") == [6, None, None, None, None, None]
+
+
+def test_duplicates_can_be_deleted_as_advised(books: Books) -> None:
+    books.deploy("'Emma'", "'Emma'", "'Ulysses'", "'Emma'", "'Ulysses'")
+    books.monkeypatch.setattr(loops, "LARGEST_BATCH", 2)
+    manager = get_model("Book").objects
+    duplicates = manager.exclude(pk__in=get_keys_of_first(manager, each="title"))
+
+    with refused_with("dependent-batches") as raised:
+        for_each_batch(duplicates, lambda batch: batch.delete())
+
+    advice = " ".join(str(raised.value).split())
+    assert 'keys = list(duplicates.values_list("pk", flat=True))' in advice
+    assert column("id") == [1, 2, 3, 4, 5]
+
+    keys = list(duplicates.values_list("pk", flat=True))
+    for_each_batch(manager.filter(pk__in=keys), lambda batch: batch.delete())
+
+    assert column("id") == [1, 3]
