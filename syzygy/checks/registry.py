@@ -50,6 +50,8 @@ CHECKS = [
     "undeclared_stage.diagnose_third_party_data_migrations",
     "copy_then_drop.diagnose_possible_copies",
     "new_foreign_key.diagnose_new_foreign_keys",
+    "atomic_backfill.check_atomic_loop",
+    "atomic_backfill.check_batches_after_schema_change",
 ]
 
 

@@ -7,11 +7,13 @@ from django.db import migrations, models, transaction
 
 from syzygy import Stage
 from syzygy.database.rows import loops
-from syzygy.operations import for_each_batch
+from syzygy.operations import Backfill, for_each_batch
+from tests.settings import VENDOR
 from tests.support.books import Books
-from tests.support.commands import migrate, run
-from tests.support.diagnostics import refused_with
+from tests.support.commands import migrate, roll_out, run
+from tests.support.diagnostics import find_codes, read_warnings, refused_with
 from tests.support.interference import Killed, before_statement
+from tests.support.marks import only_mysql
 from tests.support.sql import applied, column, execute, query
 
 # Only the batches after the first one start from a key.
@@ -147,7 +149,7 @@ def test_atomic_migration_is_refused_until_it_follows_the_advice(books: Books) -
 
     with refused_with("batches-in-transaction") as raised:
         migrate()
-    assert 'Add "atomic = False" to the Migration class.' in str(raised.value)
+    assert 'in its own migration, and add "atomic = False"' in str(raised.value)
 
     books.correct(
         migrations.RunPython(mark_titles_in_batches),
@@ -157,6 +159,128 @@ def test_atomic_migration_is_refused_until_it_follows_the_advice(books: Books) -
     migrate()
 
     assert applied() == ["0001", "0002"]
+
+
+@pytest.mark.parametrize(
+    ("is_migration_atomic", "is_operation_atomic"), [(True, None), (False, True)]
+)
+def test_loop_in_a_transaction_is_reported_before_it_is_deployed(
+    books: Books, is_migration_atomic: bool, is_operation_atomic: bool | None
+) -> None:
+    books.deploy(is_marked=models.BooleanField(default=False))
+    books.add(
+        migrations.RunPython(
+            mark_titles_in_batches, unmark_titles_in_batches, is_operation_atomic
+        ),
+        atomic=is_migration_atomic,
+        stage=Stage.POST_DEPLOY,
+    )
+
+    report = run("check_migrations", status=1)
+
+    assert find_codes(report, "error") == ["atomic-backfill"]
+    assert "in its own migration" in " ".join(report.split())
+    run("check", "--tag=syzygy")  # An error here would block every command.
+
+
+@only_mysql
+def test_nonatomic_operation_in_an_atomic_migration_is_accepted_on_mysql(
+    books: Books,
+) -> None:
+    deploy_unmarked_books(books, "a")
+    books.add(
+        migrations.RunPython(
+            mark_titles_in_batches, unmark_titles_in_batches, atomic=False
+        ),
+        stage=Stage.POST_DEPLOY,
+    )
+
+    assert "no errors or warnings" in run("check_migrations")
+    roll_out()
+
+    assert column("title") == ["a!"]
+
+
+def test_loop_in_the_first_migration_of_an_app_may_be_atomic(books: Books) -> None:
+    fields: list[Any] = [
+        ("id", models.AutoField(primary_key=True)),
+        ("is_marked", models.BooleanField()),
+    ]
+    books.add(
+        migrations.CreateModel("Book", fields),
+        migrations.RunPython(mark_titles_in_batches, unmark_titles_in_batches),
+        stage=Stage.PRE_DEPLOY,
+    )
+
+    assert "no errors or warnings" in run("check_migrations", "--all")
+    migrate()
+
+
+@pytest.mark.skipif(VENDOR == "mysql", reason="MySQL skips the finished operations.")
+@pytest.mark.parametrize(
+    "schema_change",
+    [
+        migrations.AddField("Book", "pages", models.IntegerField(null=True)),
+        migrations.RunSQL("CREATE TABLE shop_log (id integer)", "DROP TABLE shop_log"),
+    ],
+    ids=["field", "sql"],
+)
+@pytest.mark.parametrize(
+    "batches",
+    [
+        migrations.RunPython(mark_titles_in_batches, unmark_titles_in_batches),
+        Backfill("Book", "is_marked", True, where=models.Q(), stage=Stage.PRE_DEPLOY),
+    ],
+    ids=["loop", "backfill"],
+)
+def test_batches_after_a_schema_change_are_reported(
+    books: Books, schema_change: Any, batches: Any
+) -> None:
+    books.deploy(is_marked=models.BooleanField(default=False))
+    books.add(schema_change, batches, atomic=False, stage=Stage.PRE_DEPLOY)
+
+    warning = read_warnings(run("check_migrations"), "atomic-backfill")
+
+    assert schema_change.describe() in warning
+    assert "Move this operation to its own migration" in warning
+
+
+def test_loop_resumes_in_its_own_migration_as_advised(books: Books) -> None:
+    """Marking a book appends "!" to its title. Each batch has a single row."""
+    books.deploy("'a'", "'b'")
+    books.monkeypatch.setattr(loops, "LARGEST_BATCH", 1)
+    books.add(
+        migrations.AddField("Book", "is_marked", models.BooleanField(default=False))
+    )
+    books.add(
+        migrations.RunPython(mark_titles_in_batches, unmark_titles_in_batches),
+        atomic=False,
+        stage=Stage.PRE_DEPLOY,
+    )
+    assert "atomic-backfill" not in run("check_migrations")
+
+    with before_statement(SELECT_SECOND_BATCH, kill), pytest.raises(Killed):
+        migrate("--pre-deploy")
+    assert column("title") == ["a!", "b"]
+    migrate("--pre-deploy")
+
+    assert column("title") == ["a!", "b!"]
+
+
+def test_batches_may_follow_operations_that_leave_the_schema_alone(
+    books: Books,
+) -> None:
+    books.deploy(is_marked=models.BooleanField(default=False))
+    books.add(
+        migrations.AlterModelOptions("Book", {"ordering": ["title"]}),
+        migrations.RunSQL("DELETE FROM shop_book WHERE title = ''", ""),
+        Backfill("Book", "is_marked", False, where=models.Q(title="draft")),
+        migrations.RunPython(mark_titles_in_batches, unmark_titles_in_batches),
+        atomic=False,
+        stage=Stage.POST_DEPLOY,
+    )
+
+    assert "atomic-backfill" not in run("check_migrations")
 
 
 def create_emma_with_commit_hook(apps: Any, schema_editor: Any) -> None:

@@ -65,6 +65,13 @@ class Mentions(CodeText):
     # Which models the code could be using, if it can't be fully analyzed.
     reach: Reach = Reach.ALL_MODELS
 
+    @property
+    def has_batch_loop(self) -> bool:
+        """Whether the code uses Syzygy's ``for_each_batch()``."""
+        if any(function.__name__ == "for_each_batch" for function in self.functions):
+            return False  # The project has its own function of that name.
+        return "for_each_batch" in self.names
+
     def has_drop(self, drop: Drop, models: Models) -> bool:
         """Return whether the code mentions a dropped model or field.
 
