@@ -52,6 +52,7 @@ CHECKS = [
     "new_foreign_key.diagnose_new_foreign_keys",
     "atomic_backfill.check_atomic_loop",
     "atomic_backfill.check_batches_after_schema_change",
+    "joined_backfill.report_joined_backfills",
 ]
 
 
