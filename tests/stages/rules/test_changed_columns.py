@@ -1,0 +1,176 @@
+"""While a column changes, each release can write the values that its own field allows.
+
+Models are described by dictionaries, as in ``tests/support/changes.py``. SQLite ignores
+the sizes of columns, so there the tests only show which migrations are applied.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db.migrations.state import ProjectState
+from django.db.models import (
+    AutoField,
+    BigAutoField,
+    BigIntegerField,
+    IntegerField,
+    PositiveBigIntegerField,
+)
+
+from tests.support.books import Books, migrate_with_django
+from tests.support.changes import changed, develop
+from tests.support.commands import migrate, roll_out
+from tests.support.fields import char, refer
+from tests.support.makemigrations import make, read_operations_by_migration
+from tests.support.rollbacks import old_release
+from tests.support.schema import schema
+from tests.support.sql import applied
+
+
+def deploy(books: Books, fields: dict[str, Any]) -> ProjectState:
+    """Deploy the old release, and return its models."""
+    models = develop(books.project, ProjectState(), fields)
+    migrate()
+    return models
+
+
+def edit(books: Books, models: ProjectState, changes: dict[str, Any]) -> ProjectState:
+    """Change the models, run Syzygy's ``makemigrations``, and return the new models."""
+    return develop(books.project, models, changes, disable_syzygy=False)
+
+
+def refusal_of(books: Books, models: ProjectState, changes: dict[str, Any]) -> str:
+    """Assert that ``makemigrations`` refuses the changes, and return its error."""
+    with pytest.raises(CommandError) as error:
+        make(books.project, changed(models, changes))
+    return " ".join(str(error.value).split())
+
+
+def objects(release: ProjectState, model_name: str = "Book") -> Any:
+    return release.apps.get_model("shop", model_name).objects
+
+
+def finish_like_django() -> None:
+    """Run the post-deploy stage, and assert that the schema is the same as Django's."""
+    migrate()
+    migrate_with_django()
+    assert schema() == schema("other")
+
+
+# Primary keys
+
+
+def lend(release: ProjectState, code: object) -> None:
+    """Insert a book with this key, and a loan that refers to it."""
+    book = objects(release).create(code=code)
+    objects(release, "Loan").create(book=book)
+
+
+def test_key_is_lengthened_before_the_rollout_even_beside_a_removal(
+    books: Books,
+) -> None:
+    old = deploy(
+        books,
+        {
+            "Book.code": char(4, primary_key=True),
+            "Book.note": char(null=True),
+            "Loan.book": refer("shop.Book"),
+        },
+    )
+    new = edit(books, old, {"Book.code": char(8, primary_key=True), "Book.note": None})
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002"]
+    lend(old, "abcd")
+    lend(new, "abcdefgh")
+    finish_like_django()
+
+
+def test_key_is_shortened_after_the_rollout(books: Books) -> None:
+    old = deploy(
+        books, {"Book.code": char(8, primary_key=True), "Loan.book": refer("shop.Book")}
+    )
+    new = edit(books, old, {"Book.code": char(4, primary_key=True)})
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001"]
+    lend(old, "abcdefgh")
+    lend(new, "abcd")
+    objects(old).filter(code="abcdefgh").delete()
+    finish_like_django()
+
+
+def test_shortened_key_is_lengthened_before_the_old_release_returns(
+    books: Books,
+) -> None:
+    old = deploy(
+        books, {"Book.code": char(8, primary_key=True), "Loan.book": refer("shop.Book")}
+    )
+    edit(books, old, {"Book.code": char(4, primary_key=True)})
+    roll_out()
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert applied() == ["0001"]
+    lend(old, "abcdefgh")
+
+
+def test_key_that_widens_and_narrows_changes_in_two_migrations_as_advised(
+    books: Books,
+) -> None:
+    old = deploy(
+        books,
+        {"Book.code": IntegerField(primary_key=True), "Loan.book": refer("shop.Book")},
+    )
+    final = {"Book.code": PositiveBigIntegerField(primary_key=True)}
+
+    assert "both-stages" in refusal_of(books, old, final)
+
+    between = edit(books, old, {"Book.code": BigIntegerField(primary_key=True)})
+    new = edit(books, between, final)
+    migrate("--pre-deploy")
+
+    lend(old, -1)
+    lend(new, 2**40)
+    objects(old).filter(code=-1).delete()
+    finish_like_django()
+
+
+@pytest.mark.parametrize("length", [8, 4])
+def test_replaced_default_of_a_key_waits_until_after_the_rollout(
+    books: Books, length: int
+) -> None:
+    """The key may get shorter at the same time."""
+    old = deploy(books, {"Book.code": char(8, primary_key=True, db_default="old")})
+    edit(books, old, {"Book.code": char(length, primary_key=True, db_default="new")})
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001"]
+    finish_like_django()
+
+
+def test_generated_key_can_share_a_migration_with_a_removal(books: Books) -> None:
+    old = deploy(
+        books, {"Book.code": AutoField(primary_key=True), "Book.note": char(null=True)}
+    )
+
+    edit(books, old, {"Book.code": BigAutoField(primary_key=True), "Book.note": None})
+
+    _initial, operations = read_operations_by_migration(books.project).values()
+    assert operations == ["Remove field note from book", "Alter field code on book"]
+
+
+def test_key_that_becomes_generated_changes_before_the_rollout(books: Books) -> None:
+    old = deploy(books, {"Book.code": BigIntegerField(primary_key=True)})
+    new = edit(books, old, {"Book.code": AutoField(primary_key=True)})
+
+    migrate("--pre-deploy")
+
+    objects(new).create()
+    objects(old).create(code=7)
+    assert sorted(objects(new).values_list("code", flat=True)) == [1, 7]
