@@ -9,14 +9,18 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from django.contrib.postgres.fields import ArrayField
 from django.core.management import CommandError
 from django.db.migrations.state import ProjectState
 from django.db.models import (
     AutoField,
     BigAutoField,
     BigIntegerField,
+    Field,
     IntegerField,
     PositiveBigIntegerField,
+    SlugField,
+    TextField,
 )
 
 from tests.support.books import Books, migrate_with_django
@@ -24,9 +28,10 @@ from tests.support.changes import changed, develop
 from tests.support.commands import migrate, roll_out
 from tests.support.fields import char, refer
 from tests.support.makemigrations import make, read_operations_by_migration
+from tests.support.marks import only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sql import applied
+from tests.support.sql import applied, column
 
 
 def deploy(books: Books, fields: dict[str, Any]) -> ProjectState:
@@ -174,3 +179,51 @@ def test_key_that_becomes_generated_changes_before_the_rollout(books: Books) -> 
     objects(new).create()
     objects(old).create(code=7)
     assert sorted(objects(new).values_list("code", flat=True)) == [1, 7]
+
+
+# Arrays
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("old_items", "new_items", "values"),
+    [
+        pytest.param(IntegerField(), BigIntegerField(), [1, 2, 3], id="bigint"),
+        pytest.param(BigIntegerField(), IntegerField(), [1, 2, 3], id="integer"),
+        pytest.param(char(), TextField(), ["a", "b", "c"], id="text"),
+        pytest.param(TextField(), char(), ["a", "b", "c"], id="varchar"),
+    ],
+)
+def test_array_with_another_type_of_item_is_converted_as_advised(
+    books: Books, old_items: Field, new_items: Field, values: list[object]
+) -> None:
+    first, second, third = values
+    old = deploy(books, {"Book.tags": ArrayField(old_items)})
+    objects(old).create(tags=[first])
+
+    error = refusal_of(books, old, {"Book.tags": ArrayField(new_items)})
+    assert 'adding db_column="tags_array"' in error
+
+    new = edit(books, old, {"Book.tags": ArrayField(new_items, db_column="tags_array")})
+    migrate("--pre-deploy")
+
+    objects(old).create(tags=[second])
+    objects(new).create(tags=[third])
+    assert objects(old).filter(tags__overlap=values).count() == 3
+    assert objects(new).filter(tags__overlap=values).count() == 3
+    finish_like_django()
+    assert column("tags_array") == [[first], [second], [third]]
+
+
+@only_postgresql
+def test_array_with_longer_items_keeps_its_column(books: Books) -> None:
+    old = deploy(books, {"Book.tags": ArrayField(char(2))})
+    new = edit(books, old, {"Book.tags": ArrayField(SlugField(max_length=4))})
+
+    migrate("--pre-deploy")
+
+    objects(old).create(tags=["ab"])
+    objects(new).create(tags=["ab", "abcd"])
+    assert objects(old).filter(tags__contains=["ab"]).count() == 2
+    assert objects(new).filter(tags__contains=["abcd"]).count() == 1
+    finish_like_django()
