@@ -11,11 +11,13 @@ from typing import Any
 import pytest
 from django.contrib.postgres.fields import ArrayField
 from django.core.management import CommandError
+from django.db import migrations
 from django.db.migrations.state import ProjectState
 from django.db.models import (
     AutoField,
     BigAutoField,
     BigIntegerField,
+    CharField,
     Field,
     IntegerField,
     PositiveBigIntegerField,
@@ -23,12 +25,13 @@ from django.db.models import (
     TextField,
 )
 
+from syzygy import Stage
 from tests.support.books import Books, migrate_with_django
 from tests.support.changes import changed, develop
 from tests.support.commands import migrate, roll_out
 from tests.support.fields import char, refer
 from tests.support.makemigrations import make, read_operations_by_migration
-from tests.support.marks import only_postgresql
+from tests.support.marks import only_mysql, only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column
@@ -227,3 +230,84 @@ def test_array_with_longer_items_keeps_its_column(books: Books) -> None:
     assert objects(old).filter(tags__contains=["ab"]).count() == 2
     assert objects(new).filter(tags__contains=["abcd"]).count() == 1
     finish_like_django()
+
+
+# Custom types
+
+
+class Bits(Field):
+    """A string of exactly ``length`` bits, like pgvector's BitField."""
+
+    def __init__(self, *, length: int | None = None, **options: Any) -> None:
+        super().__init__(**options)
+        self.length = length
+
+    def deconstruct(self) -> Any:
+        name, path, args, options = super().deconstruct()
+        return name, path, args, options | {"length": self.length}
+
+    def db_type(self, connection: Any) -> str:
+        return f"bit({self.length})" if self.length else "varbit"
+
+
+class Enum(CharField):
+    """A MySQL enum of the field's choices."""
+
+    non_db_attrs = ()
+
+    def db_type(self, connection: Any) -> str:
+        values = ", ".join(f"'{value}'" for value, _ in self.flatchoices)
+        return f"enum({values})"
+
+
+@only_postgresql
+def test_field_of_another_fixed_size_is_added_beside_the_old_one_as_advised(
+    books: Books,
+) -> None:
+    old = deploy(books, {"Book.flags": Bits(length=3, null=True)})
+
+    error = refusal_of(books, old, {"Book.flags": Bits(length=5, null=True)})
+    assert "Add a new field instead" in error
+
+    new = edit(books, old, {"Book.more_flags": Bits(length=5, null=True)})
+    migrate("--pre-deploy")
+
+    objects(old).create(flags="101")
+    objects(new).create(flags="111", more_flags="11100")
+    finish_like_django()
+    assert column("flags") == ["101", "111"]
+    assert column("more_flags") == [None, "11100"]
+
+
+@only_postgresql
+@pytest.mark.parametrize("length", [3, None])
+def test_custom_type_can_keep_its_size_or_get_its_first(
+    books: Books, length: int | None
+) -> None:
+    old = deploy(books, {"Book.flags": Bits(length=length)})
+    new = edit(books, old, {"Book.flags": Bits(length=3, null=True)})
+
+    migrate("--pre-deploy")
+
+    objects(old).create(flags="101")
+    objects(new).create(flags=None)
+    finish_like_django()
+
+
+@only_mysql
+def test_enum_loses_a_value_after_the_rollout_if_that_stage_is_declared(
+    books: Books,
+) -> None:
+    choices = [("new", "New"), ("used", "Used")]
+    books.deploy(state=Enum(max_length=9, choices=choices))
+    books.add(
+        migrations.AlterField("Book", "state", Enum(max_length=9, choices=choices[:1])),
+        stage=Stage.POST_DEPLOY,
+    )
+
+    migrate("--pre-deploy")
+
+    books.insert(title="Emma", state="used")
+    books.execute_in_both("UPDATE shop_book SET state = 'new'")
+    migrate()
+    books.assert_same_as_django()
