@@ -6,30 +6,35 @@ the sizes of columns, so there the tests only show which migrations are applied.
 
 from __future__ import annotations
 
+from decimal import Decimal
 from typing import Any
 
 import pytest
 from django.contrib.postgres.fields import ArrayField
 from django.core.management import CommandError
-from django.db import migrations
+from django.db import IntegrityError, migrations
 from django.db.migrations.state import ProjectState
 from django.db.models import (
     AutoField,
     BigAutoField,
     BigIntegerField,
     CharField,
+    F,
     Field,
+    GeneratedField,
     IntegerField,
     PositiveBigIntegerField,
     SlugField,
     TextField,
+    UniqueConstraint,
 )
+from django.db.models.functions import Abs
 
 from syzygy import Stage
 from tests.support.books import Books, migrate_with_django
 from tests.support.changes import changed, develop
-from tests.support.commands import migrate, roll_out
-from tests.support.fields import char, refer
+from tests.support.commands import migrate, refusal, roll_out
+from tests.support.fields import char, money, refer
 from tests.support.makemigrations import make, read_operations_by_migration
 from tests.support.marks import only_mysql, only_postgresql
 from tests.support.rollbacks import old_release
@@ -311,3 +316,130 @@ def test_enum_loses_a_value_after_the_rollout_if_that_stage_is_declared(
     books.execute_in_both("UPDATE shop_book SET state = 'new'")
     migrate()
     books.assert_same_as_django()
+
+
+# Generated fields
+
+
+def distance(**options: Any) -> Field:
+    """Return a generated field whose value is the same for the positions 1 and -1."""
+    return GeneratedField(
+        expression=Abs("position"),
+        output_field=IntegerField(),
+        db_persist=True,
+        **options,
+    )
+
+
+def copy_of_price(output_field: Field) -> Field:
+    return GeneratedField(
+        expression=F("price"), output_field=output_field, db_persist=True
+    )
+
+
+def test_unique_generated_field_is_added_in_two_migrations_as_advised(
+    books: Books,
+) -> None:
+    old = deploy(books, {"Book.position": IntegerField()})
+    objects(old).create(position=1)
+
+    error = refusal_of(books, old, {"Book.distance": distance(unique=True)})
+    assert "Add distance without unique=True and run makemigrations" in error
+
+    between = edit(books, old, {"Book.distance": distance()})
+    new = edit(books, between, {"Book.distance": distance(unique=True)})
+    migrate("--pre-deploy")
+
+    objects(old).create(position=-1)
+    objects(new).create(position=2)
+    assert column("distance") == [1, 1, 2]
+    objects(old).filter(position=-1).delete()
+    finish_like_django()
+
+
+def test_removed_generated_field_accepts_the_duplicates_of_the_new_release(
+    books: Books,
+) -> None:
+    old = deploy(
+        books, {"Book.position": IntegerField(), "Book.distance": distance(unique=True)}
+    )
+    new = edit(books, old, {"Book.distance": None})
+
+    migrate("--pre-deploy")
+
+    objects(old).create(position=1)
+    objects(new).create(position=-1)
+    assert column("distance") == [1, 1]
+    finish_like_django()
+
+
+@pytest.mark.parametrize("last_step", [["--pre-deploy"], []], ids=["early", "late"])
+def test_removed_generated_field_is_unique_again_after_a_rollback(
+    books: Books, last_step: list[str]
+) -> None:
+    old = deploy(
+        books, {"Book.position": IntegerField(), "Book.distance": distance(unique=True)}
+    )
+    objects(old).create(position=1)
+    edit(books, old, {"Book.distance": None})
+    migrate("--pre-deploy")
+    migrate(*last_step)
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
+
+    with pytest.raises(IntegrityError):
+        objects(old).create(position=-1)
+
+
+def test_removed_generated_field_stays_unique_until_its_replacement_is_added(
+    books: Books,
+) -> None:
+    """Both releases forbid the duplicate, so the table must keep rejecting it."""
+    old = deploy(
+        books, {"Book.position": IntegerField(), "Book.distance": distance(unique=True)}
+    )
+    objects(old).create(position=1)
+    replacement = UniqueConstraint(Abs("position"), name="one_distance")
+    new = edit(
+        books, old, {"Book.distance": None, "Book": {"constraints": [replacement]}}
+    )
+
+    migrate("--pre-deploy")
+
+    with pytest.raises(IntegrityError):
+        objects(new).create(position=-1)
+    finish_like_django()
+
+
+@only_postgresql
+def test_generated_field_that_widens_and_narrows_changes_in_two_migrations(
+    books: Books,
+) -> None:
+    old = deploy(
+        books, {"Book.price": money(9, 2), "Book.copy": copy_of_price(money(4, 1))}
+    )
+    final = {"Book.copy": copy_of_price(money(4, 2))}
+
+    assert "both-stages" in refusal_of(books, old, final)
+
+    between = edit(books, old, {"Book.copy": copy_of_price(money(5, 2))})
+    new = edit(books, between, final)
+    migrate("--pre-deploy")
+
+    objects(old).create(price=Decimal("999.9"))
+    book = objects(new).create(price=Decimal("9.99"))
+    assert objects(new).get(pk=book.pk).copy == Decimal("9.99")
+    objects(old).exclude(pk=book.pk).delete()
+    finish_like_django()
+
+
+def test_wider_generated_field_cannot_wait_behind_a_data_migration(
+    books: Books,
+) -> None:
+    """Other columns can, because a temporary change widens them in the meantime."""
+    books.deploy(price=money(9, 2), copy=copy_of_price(money(4, 2)))
+    books.add(migrations.RunSQL("DELETE FROM shop_book", ""), stage=Stage.POST_DEPLOY)
+    books.add(migrations.AlterField("Book", "copy", copy_of_price(money(9, 2))))
+
+    assert "shop.0003_step" in refusal()
