@@ -36,7 +36,7 @@ from syzygy.analysis.states.binding import (
     with_own_state,
 )
 from syzygy.analysis.states.reduced import get_model, get_models, get_models_by_key
-from syzygy.analysis.states.references import ModelKey, model_key
+from syzygy.analysis.states.references import ModelKey, get_bases, model_key
 from syzygy.analysis.states.rendering import Renderer
 from syzygy.analysis.states.state import State, advance, copy_models
 
@@ -48,6 +48,7 @@ __all__ = [
     "advance",
     "bind",
     "copy_models",
+    "get_bases",
     "get_model",
     "get_models",
     "get_models_by_key",

@@ -23,6 +23,7 @@ from django.db.models import (
     Field,
     GeneratedField,
     IntegerField,
+    OneToOneField,
     PositiveBigIntegerField,
     SlugField,
     TextField,
@@ -443,3 +444,98 @@ def test_wider_generated_field_cannot_wait_behind_a_data_migration(
     books.add(migrations.AlterField("Book", "copy", copy_of_price(money(9, 2))))
 
     assert "shop.0003_step" in refusal()
+
+
+# Fields that move between a parent model and its child
+
+
+def create_child(name: str, parent: str, **fields: Field) -> migrations.CreateModel:
+    link = refer(f"shop.{parent}", OneToOneField, parent_link=True, primary_key=True)
+    return migrations.CreateModel(
+        name, [(f"{parent}_ptr", link), *fields.items()], bases=(f"shop.{parent}",)
+    )
+
+
+def deploy_family_with_note(books: Books, owner: str) -> ProjectState:
+    """Deploy Book, its children Ebook and Atlas, and Ebook's child Webcomic."""
+    models = develop(books.project, ProjectState(), {"Book.title": char()})
+    operations = [
+        create_child("Ebook", parent="book"),
+        create_child("Atlas", parent="book"),
+        create_child("Webcomic", parent="ebook"),
+        migrations.AddField(owner, "note", char(null=True)),
+    ]
+    models = develop(books.project, models, operations)
+    migrate()
+    return models
+
+
+@pytest.mark.parametrize(
+    ("source", "target"),
+    [("Book", "Ebook"), ("Ebook", "Book"), ("Book", "Webcomic"), ("Webcomic", "Book")],
+)
+def test_field_moves_between_a_parent_and_its_child_in_two_releases(
+    books: Books, source: str, target: str
+) -> None:
+    old = deploy_family_with_note(books, source)
+    removal = {f"{source}.note": None}
+    addition = {f"{target}.note": char(null=True)}
+
+    assert "replace-field" in refusal_of(books, old, removal | addition)
+
+    between = edit(books, old, removal)
+    migrate("--pre-deploy")
+    objects(old, "Webcomic").create(note="old")
+    objects(between, "Webcomic").create()
+    migrate()
+
+    new = edit(books, between, addition)
+    migrate("--pre-deploy")
+    objects(between, "Webcomic").create()
+    objects(new, "Webcomic").create(note="new")
+    finish_like_django()
+
+
+def test_move_to_a_child_in_two_pull_requests_is_refused_before_anything_runs(
+    books: Books,
+) -> None:
+    old = deploy_family_with_note(books, "Book")
+    between = edit(books, old, {"Book.note": None})
+    edit(books, between, {"Ebook.note": char(null=True)})
+
+    assert "replace-field" in refusal()
+
+
+def test_field_moves_to_a_new_child_in_a_later_release(books: Books) -> None:
+    books.deploy(note=char(null=True))
+    books.add(migrations.RemoveField("Book", "note"))
+    books.add(create_child("Ebook", parent="book", note=char(null=True)))
+
+    assert "replace-field" in refusal()
+
+    migrate("shop", "0002")
+    roll_out()
+    books.assert_same_as_django()
+
+
+def test_field_of_a_new_parent_moves_to_a_child_in_one_release(books: Books) -> None:
+    books.deploy()
+    fields = [("id", BigAutoField(primary_key=True)), ("note", char())]
+    books.add(migrations.CreateModel("Shelf", fields))
+    books.add(migrations.RemoveField("Shelf", "note"))
+    books.add(create_child("Rack", parent="shelf", note=char()))
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002", "0003", "0004"]
+
+
+def test_field_moves_to_a_sibling_in_one_release(books: Books) -> None:
+    old = deploy_family_with_note(books, "Ebook")
+    new = edit(books, old, {"Ebook.note": None, "Atlas.note": char(null=True)})
+
+    migrate("--pre-deploy")
+
+    objects(old, "Ebook").create(note="old")
+    objects(new, "Atlas").create(note="new")
+    finish_like_django()
