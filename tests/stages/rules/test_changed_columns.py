@@ -190,6 +190,33 @@ def test_key_that_becomes_generated_changes_before_the_rollout(books: Books) -> 
     assert sorted(objects(new).values_list("code", flat=True)) == [1, 7]
 
 
+# Database defaults
+
+
+def test_new_release_only_gets_its_new_db_default_if_it_is_also_the_default(
+    books: Books,
+) -> None:
+    old = deploy(
+        books,
+        {
+            "Book.stars": IntegerField(db_default=1),
+            "Book.stock": IntegerField(db_default=1),
+        },
+    )
+    changes = {
+        "Book.stars": IntegerField(db_default=2),
+        "Book.stock": IntegerField(db_default=2, default=2),
+    }
+    new = edit(books, old, changes)
+
+    migrate("--pre-deploy")
+
+    objects(old).create()
+    objects(new).create()
+    assert column("stars") == [1, 1]
+    assert column("stock") == [1, 2]
+
+
 # Arrays
 
 
