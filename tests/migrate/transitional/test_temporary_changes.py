@@ -34,6 +34,7 @@ from tests.support.diagnostics import refused_with
 from tests.support.fields import char, money
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.marks import only_mysql, only_servers
+from tests.support.relations import create
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import FREEZING_TRIGGER, applied, column, execute, query
@@ -694,3 +695,73 @@ def test_column_of_a_postponed_removal_is_not_added_again(books: Books) -> None:
 
     assert "uses the column code for its field isbn" in str(error.value)
     assert applied() == ["0001", "0002"]
+
+
+def swap_book_for_a_model_with_the_same_table(books: Books, settings: Any) -> None:
+    """Make ``Book`` replace a swappable model that has the field "code".
+
+    A custom user model does the same to ``auth.User`` if it keeps the table auth_user.
+    """
+    settings.PRESS_BOOK_MODEL = "shop.Book"
+    options = {"swappable": "PRESS_BOOK_MODEL", "db_table": "shop_book"}
+    books.project.add("press", "0001_initial", [create("Book", options, code=char())])
+
+
+def test_default_ends_if_a_swapped_model_has_the_same_column(
+    books: Books, settings: Any
+) -> None:
+    swap_book_for_a_model_with_the_same_table(books, settings)
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.AddField("Book", "code", char(default="x")))
+
+    migrate("--pre-deploy")
+    migrate()
+
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize("field", [char(), char(unique=True)], ids=["default", "NULL"])
+def test_rollback_restores_a_column_that_a_swapped_model_has_too(
+    books: Books, settings: Any, field: Any
+) -> None:
+    swap_book_for_a_model_with_the_same_table(books, settings)
+    books.deploy(code=field)
+    books.insert(title="a", code="x")
+    before = schema()
+    books.add(migrations.RemoveField("Book", "code"))
+
+    migrate("--pre-deploy")
+    migrate("--rollback-to", old_release())
+
+    assert schema() == before
+    assert read_status()["temporary"] == []
+
+
+@pytest.mark.parametrize("replacement", ["shop.Book", "shop.book", None])
+def test_default_ends_if_a_swappable_model_is_not_swapped(
+    books: Books, settings: Any, replacement: str | None
+) -> None:
+    settings.SHOP_BOOK_MODEL = replacement
+    books.deploy(options={"swappable": "SHOP_BOOK_MODEL"})
+    books.insert(title="a")
+    books.add(migrations.AddField("Book", "code", char(default="x")))
+
+    migrate("--pre-deploy")
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_sql_index_is_judged_by_the_model_that_replaces_a_swapped_one(
+    books: Books, settings: Any
+) -> None:
+    """Only the replacement has "isbn", where the old release may write duplicates."""
+    swap_book_for_a_model_with_the_same_table(books, settings)
+    books.deploy(isbn=char())
+    books.insert(title="a", isbn="1")
+    books.add(migrations.RunSQL("CREATE UNIQUE INDEX one_isbn ON shop_book (isbn)"))
+
+    migrate("--pre-deploy")
+
+    assert read_status()["postponed"] == ["shop.0002_step"]
