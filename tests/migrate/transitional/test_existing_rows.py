@@ -1,11 +1,12 @@
 """Existing rows get the same value as with Django, whatever the temporary default."""
 
 import datetime as dt
+import uuid
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from django.db import connections, migrations, models
+from django.db import connection, connections, migrations, models
 from django.db.migrations.executor import MigrationExecutor
 from django.db.models import DateField, DateTimeField, Field, TimeField
 from django.test import override_settings
@@ -15,12 +16,14 @@ from syzygy import Stage
 from tests.settings import VENDOR
 from tests.support.books import Books, migrate_with_django
 from tests.support.clock import FROZEN_TIME, frozen_defaults
-from tests.support.commands import migrate
+from tests.support.commands import migrate, run
+from tests.support.fields import char
 from tests.support.interference import before_statement, press_ctrl_c
-from tests.support.marks import only_mysql
+from tests.support.marks import only_mysql, only_servers
 from tests.support.planned import migrate_as_planned
+from tests.support.relations import create, key_to, link_to
 from tests.support.rollbacks import old_release
-from tests.support.sql import column, execute
+from tests.support.sql import applied, column, execute, query
 
 TABLE_SIZES = ["small"] if VENDOR == "sqlite" else ["small", "large"]
 small_and_large_table = pytest.mark.parametrize("size", TABLE_SIZES)
@@ -176,6 +179,130 @@ def test_empty_timestamp_keeps_an_undeclared_index(books: Books) -> None:
     migrate("--pre-deploy")
     migrate()
 
+    books.assert_same_as_django()
+
+
+# A new foreign key's default is stored like the field that the key points to.
+
+SHELF_ID = "550e8400-e29b-41d4-a716-446655440000"
+
+
+def deploy_shelves_with_a_uuid_key(books: Books) -> None:
+    """Create a book, and a row with the key ``SHELF_ID`` in two related tables."""
+    books.add(
+        create("Shelf", id=models.UUIDField(primary_key=True)),
+        create("TallShelf", shelf=key_to("Shelf")),
+    )
+    books.deploy()
+    books.insert(title="before")
+    stored_id = models.UUIDField().get_db_prep_save(SHELF_ID, connection)
+    books.execute_in_both(f"INSERT INTO shop_shelf VALUES ('{stored_id}')")
+    books.execute_in_both(f"INSERT INTO shop_tallshelf VALUES ('{stored_id}')")
+
+
+@small_and_large_table
+@pytest.mark.parametrize(
+    "field",
+    [
+        pytest.param(link_to("Shelf", default=SHELF_ID), id="string"),
+        pytest.param(link_to("Shelf", default=uuid.UUID(SHELF_ID)), id="UUID"),
+        pytest.param(link_to("Shelf", default=SHELF_ID, null=True), id="nullable"),
+        pytest.param(link_to("TallShelf", default=SHELF_ID), id="key to a key"),
+    ],
+)
+def test_new_key_to_a_uuid_gets_its_default(
+    books: Books, field: Field, size: str
+) -> None:
+    deploy_shelves_with_a_uuid_key(books)
+    if size == "large":
+        books.count_as_large()
+    books.add(migrations.AddField("Book", "shelf", field))
+
+    migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('during')")
+    migrate()
+
+    assert [uuid.UUID(str(key)) for key in column("shelf_id")] == [
+        uuid.UUID(SHELF_ID)
+    ] * 2
+    books.assert_same_as_django()
+
+
+@small_and_large_table
+def test_new_key_to_a_uuid_becomes_required(books: Books, size: str) -> None:
+    deploy_shelves_with_a_uuid_key(books)
+    if size == "large":
+        books.count_as_large()
+    books.add(migrations.AddField("Book", "shelf", link_to("Shelf", null=True)))
+    books.add(
+        migrations.AlterField("Book", "shelf", link_to("Shelf", default=SHELF_ID))
+    )
+
+    migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('during')")
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_rollback_gives_a_new_key_to_a_uuid_its_default(books: Books) -> None:
+    deploy_shelves_with_a_uuid_key(books)
+    books.add(migrations.AddField("Book", "shelf", link_to("Shelf", default=SHELF_ID)))
+    migrate()
+
+    migrate("--pre-deploy", "shop", "0002")
+    execute("INSERT INTO shop_book (title) VALUES ('old release')")
+
+    assert query("SELECT count(DISTINCT shelf_id) FROM shop_book") == [(1,)]
+
+
+def test_empty_default_of_a_new_key_to_an_integer_is_null(books: Books) -> None:
+    books.add(create("Shelf"))
+    books.deploy()
+    books.insert(title="before")
+    books.add(
+        migrations.AddField("Book", "shelf", link_to("Shelf", default="", null=True))
+    )
+
+    migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('during')")
+    migrate()
+
+    assert column("shelf_id") == [None, None]
+    books.assert_same_as_django()
+
+
+@only_servers
+def test_empty_default_of_a_required_key_to_an_integer_is_rejected(
+    books: Books,
+) -> None:
+    """The table has no rows, but the old release would be unable to insert any."""
+    books.add(create("Shelf"))
+    books.deploy()
+    books.add(migrations.AddField("Book", "shelf", link_to("Shelf", default="")))
+
+    run("migrate", "--pre-deploy", status=1)
+
+    assert applied() == ["0001", "0002"]
+
+
+@pytest.mark.parametrize("null", [True, False])
+def test_empty_default_of_a_new_key_to_text_is_a_value(
+    books: Books, null: bool
+) -> None:
+    books.add(create("Shelf", code=char(primary_key=True)))
+    books.deploy()
+    books.insert(title="before")
+    books.execute_in_both("INSERT INTO shop_shelf VALUES ('')")
+    books.add(
+        migrations.AddField("Book", "shelf", link_to("Shelf", default="", null=null))
+    )
+
+    migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('during')")
+    migrate()
+
+    assert column("shelf_id") == ["", ""]
     books.assert_same_as_django()
 
 
