@@ -16,13 +16,14 @@ from syzygy import Stage
 from tests.settings import VENDOR
 from tests.support.books import Books, migrate_with_django
 from tests.support.clock import FROZEN_TIME, frozen_defaults
-from tests.support.commands import migrate, run
-from tests.support.fields import char
+from tests.support.commands import migrate, roll_out, run
+from tests.support.fields import char, refer
 from tests.support.interference import before_statement, press_ctrl_c
-from tests.support.marks import only_mysql, only_servers
+from tests.support.marks import both_pipelines, only_mysql, only_servers
 from tests.support.planned import migrate_as_planned
 from tests.support.relations import create, key_to, link_to
 from tests.support.rollbacks import old_release
+from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query
 
 TABLE_SIZES = ["small"] if VENDOR == "sqlite" else ["small", "large"]
@@ -304,6 +305,87 @@ def test_empty_default_of_a_new_key_to_text_is_a_value(
 
     assert column("shelf_id") == ["", ""]
     books.assert_same_as_django()
+
+
+# A new one-to-one field whose default creates the row that it points to.
+
+
+def create_shelf() -> uuid.UUID:
+    key = uuid.uuid4()
+    stored_key = models.UUIDField().get_db_prep_save(key, connection)
+    execute(f"INSERT INTO shop_shelf VALUES ('{stored_key}')")
+    return key
+
+
+@small_and_large_table
+@both_pipelines
+@pytest.mark.parametrize(
+    "field",
+    [
+        pytest.param(
+            refer("shop.Shelf", models.OneToOneField, default=create_shelf),
+            id="required",
+        ),
+        pytest.param(
+            refer("shop.Shelf", models.OneToOneField, default=create_shelf, null=True),
+            id="nullable",
+        ),
+        pytest.param(
+            refer("shop.Shelf", default=create_shelf, unique=True), id="unique key"
+        ),
+    ],
+)
+def test_new_one_to_one_field_gives_each_row_its_own_target(
+    books: Books, field: Field, first_step: list[str], size: str
+) -> None:
+    books.add(create("Shelf", id=models.UUIDField(primary_key=True)))
+    books.deploy()
+    books.insert(title="first")
+    books.insert(title="second")
+    if size == "large":
+        books.count_as_large()
+    books.add(migrations.AddField("Book", "shelf", field))
+
+    migrate(*first_step)
+
+    shelves = {key for (key,) in query("SELECT id FROM shop_shelf")}
+    assert len(shelves.intersection(column("shelf_id"))) == 2
+
+
+def test_new_one_to_one_field_is_filled_for_the_old_release(books: Books) -> None:
+    """Unlike a UUIDField, it gets no random default, which would point nowhere."""
+    books.add(create("Shelf", id=models.UUIDField(primary_key=True)))
+    books.deploy()
+    field = refer("shop.Shelf", models.OneToOneField, default=create_shelf)
+    books.add(migrations.AddField("Book", "shelf", field))
+
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('a'), ('b')")
+    assert column("shelf_id") == [None, None]
+
+    migrate()
+    shelves = {key for (key,) in query("SELECT id FROM shop_shelf")}
+    assert len(shelves.intersection(column("shelf_id"))) == 2
+
+    migrate_with_django()
+    assert schema() == schema("other")
+
+
+def test_new_one_to_one_field_is_rolled_back(books: Books) -> None:
+    books.add(create("Shelf", id=models.UUIDField(primary_key=True)))
+    books.deploy()
+    books.insert(title="before")
+    before = schema()
+    field = refer("shop.Shelf", models.OneToOneField, default=create_shelf)
+    books.add(migrations.AddField("Book", "shelf", field))
+    roll_out()
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    execute("INSERT INTO shop_book (title) VALUES ('a'), ('b')")
+    migrate("--rollback-to", old_release())
+
+    assert schema() == before
+    assert column("title") == ["before", "a", "b"]
 
 
 # A field that's added and then altered in the same deployment.
