@@ -1,0 +1,140 @@
+"""A deployment that 2.1.0 began can be finished or rolled back.
+
+That has to hold even if its migrations ran in an order that's now forbidden.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.db import migrations
+from django.db.models import BigAutoField, Index, IntegerField, ManyToManyField
+from django.test import override_settings
+
+from syzygy import Stage
+from syzygy.stages import schedule
+from syzygy.stages.ordering.overtaking import find_blockers
+from tests.support.books import Books
+from tests.support.commands import migrate, refusal
+from tests.support.marks import both_pipelines, only_postgresql
+from tests.support.rollbacks import old_release
+from tests.support.schema import schema
+from tests.support.sql import applied, column, query
+
+
+@contextmanager
+def ordering_of_2_1_0() -> Iterator[None]:
+    """Let ``migrate --pre-deploy`` use every order that 2.1.0 allowed."""
+
+    def find_fewer_blockers(*arguments: Any, has_run: bool) -> Any:
+        return find_blockers(*arguments, has_run=True)
+
+    with mock.patch.object(schedule, "find_blockers", find_fewer_blockers):
+        yield
+
+
+def roll_back_in_two_stages() -> None:
+    release = old_release()
+    migrate("--pre-deploy", "--rollback-to", release)
+    migrate("--rollback-to", release)
+
+
+def add_field_ahead_of_unmanaging_its_model(books: Books) -> None:
+    """Apply 0003, which adds ``size``, and postpone 0002, which removes ``code``."""
+    books.add(
+        migrations.RemoveField("Book", "code"),
+        migrations.AlterModelOptions("Book", {"managed": False}),
+    )
+    books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
+    with ordering_of_2_1_0():
+        migrate("--pre-deploy")
+    assert applied() == ["0001", "0003"]
+
+
+@both_pipelines
+def test_deployment_in_a_forbidden_order_can_be_finished(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'Emma', 7", code=IntegerField(null=True))
+    add_field_ahead_of_unmanaging_its_model(books)
+
+    migrate(*first_step)
+    migrate()
+
+    assert applied() == ["0001", "0002", "0003"]
+    assert query("SELECT * FROM shop_book") == [(1, "Emma", None)]
+
+
+def test_unfinished_deployment_in_a_forbidden_order_can_be_rolled_back(
+    books: Books,
+) -> None:
+    books.deploy("'Emma', 7", code=IntegerField(null=True))
+    before = schema()
+    add_field_ahead_of_unmanaging_its_model(books)
+
+    roll_back_in_two_stages()
+
+    assert applied() == ["0001"]
+    assert schema() == before
+    assert column("code") == [7]
+
+
+@only_postgresql
+def test_finished_deployment_in_a_forbidden_order_goes_back_the_way_it_came(
+    books: Books,
+) -> None:
+    index = Index(fields=["title"], name="by_title")
+    books.deploy(options={"indexes": [index]}, code=IntegerField(null=True))
+    books.add(
+        migrations.RemoveIndex("Book", "by_title"),
+        migrations.RemoveField("Book", "code"),
+    )
+    build = "CREATE INDEX CONCURRENTLY IF NOT EXISTS by_title ON shop_book (title)"
+    books.add(migrations.RunSQL(build, ""), atomic=False)
+    with ordering_of_2_1_0():
+        migrate("--pre-deploy")
+    migrate()
+    release = old_release()
+
+    migrate("--pre-deploy", "--rollback-to", release)
+
+    assert applied() == ["0001", "0003"]
+    assert "code" in books.column_names()
+
+    migrate("--rollback-to", release)
+
+    assert applied() == ["0001"]
+
+
+def test_migration_that_is_now_unsafe_is_unapplied_in_the_stage_it_had(
+    books: Books,
+) -> None:
+    """2.1.0 renamed the model before the rollout, as the override does here."""
+    books.deploy(options={"db_table": "shop_book"})
+    fields = [
+        ("id", BigAutoField(primary_key=True)),
+        ("books", ManyToManyField("Book")),
+    ]
+    books.add(migrations.CreateModel("Shelf", fields))
+    migrate()
+    books.add(migrations.RemoveField("Shelf", "books"))
+    books.add(migrations.RenameModel("Book", "Work"), name="rename")
+    assert "in an earlier release" in refusal()
+    overrides = {"shop.0004_rename": Stage.PRE_DEPLOY}
+    with override_settings(MIGRATION_STAGES_OVERRIDE=overrides):
+        migrate("--pre-deploy")
+        migrate()
+    release = old_release()
+
+    migrate("--pre-deploy", "--rollback-to", release)
+
+    assert applied() == ["0001", "0002", "0004"]
+
+    migrate("--rollback-to", release)
+
+    assert applied() == ["0001", "0002"]
+    assert query("SELECT shelf_id, book_id FROM shop_shelf_books") == []
