@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-import pytest
 from django.db import migrations
 from django.db.models import BigAutoField, Index, IntegerField, ManyToManyField
 from django.test import override_settings
