@@ -73,7 +73,7 @@ def _find_better_stage(
 
     # The remaining operations don't change the schema, but their stage still matters.
     info = judged.info
-    if info.added or info.renamed:
+    if info.added or any(nested.renamed for nested in info.flattened):
         # Later migrations can't run ahead of these, so they would have to wait too. A
         # new proxy or unmanaged model also brings permissions for the new release.
         return Stage.PRE_DEPLOY

@@ -211,6 +211,38 @@ def test_proxy_that_gets_a_table_is_deleted_first(books: Books) -> None:
     ]
 
 
+# Renames
+
+
+def test_renamed_indexed_field_does_not_hold_back_a_foreign_key_from_another_app(
+    books: Books,
+) -> None:
+    """Because of the index, the rename is written in a SeparateDatabaseAndState."""
+    indexes = [Index(fields=["code"], name="by_code")]
+    books.deploy(options={"indexes": indexes}, code=char(), pages=IntegerField())
+    books.insert(title="Emma", code="e", pages=474)
+
+    files = edit_models(
+        books.project,
+        shop=[
+            migrations.RemoveField("Book", "code"),
+            migrations.AddField("Book", "isbn", char(db_column="code")),
+            migrations.RemoveIndex("Book", "by_code"),
+            migrations.AddIndex("Book", Index(fields=["isbn"], name="by_code")),
+            migrations.RemoveField("Book", "pages"),
+        ],
+        press=[migrations.CreateModel("Review", [ID, ("book", refer("shop.Book"))])],
+    )
+    migrate("--pre-deploy")
+
+    assert files[-1] == ["Remove field pages from book"]
+    assert column("pages") == [474]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
 # Changed options
 
 
