@@ -6,7 +6,7 @@ constraints. The two files are deployed together, so the old release doesn't hav
 model. As a change to an existing table, the second file could be mixed or unsafe.
 """
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
@@ -32,9 +32,12 @@ def find_files_written_with(
 ) -> list[Migration]:
     """Return the app's earlier files that may come from the same ``makemigrations``.
 
-    Files don't record which run wrote them, so this is only a guess.
+    Files don't record which run wrote them, so this is only a guess. The list is empty
+    unless the migration looks like a second file.
     """
     files: list[Migration] = []
+    if not _find_finishable_models(migration):
+        return files
     while _may_continue_run(migration) and len(files) < _MAX_FILES_BEFORE:
         parents = graph.node_map[migration.app_label, migration.name].parents
         keys = [node.key for node in parents if node.key[0] == migration.app_label]
@@ -46,25 +49,32 @@ def find_files_written_with(
 
 
 def find_unfinished_models(
-    migration: Migration, earlier: Iterable[Migration]
+    migration: Migration, earlier: Sequence[Migration]
 ) -> list[OperationInfo]:
-    """Return the ``CreateModel`` operations in ``earlier`` that a migration may finish.
-
-    Leave out a model if the migration does anything to it that Django wouldn't have
-    left for a second file, such as adding an ordinary field.
-    """
-    if not _depends_on_other_app(migration):
+    """Return the ``CreateModel`` operations in ``earlier`` that a file may finish."""
+    if not earlier:
         return []
-    infos = analyze_migration(migration)
-    touched = {info.model for info in infos if info.model}
-    changed = {info.model for info in infos if not _may_finish_model(info.operation)}
-    unfinished = {FieldOrModel(model) for model in touched if model not in changed}
+    unfinished = _find_finishable_models(migration)
     creations = []
     for previous in earlier:
         # Skip nested operations, which may add an existing table to the state.
         top_level = analyze(previous.operations, previous.app_label)
         creations += [info for info in top_level if info.added in unfinished]
     return creations
+
+
+def _find_finishable_models(migration: Migration) -> set[FieldOrModel]:
+    """Return the models that a migration would finish if they were new.
+
+    Leave out a model if the migration does anything to it that Django wouldn't have
+    left for a second file, such as adding an ordinary field.
+    """
+    if not _depends_on_other_app(migration):
+        return set()
+    infos = analyze_migration(migration)
+    touched = {info.model for info in infos if info.model}
+    changed = {info.model for info in infos if not _may_finish_model(info.operation)}
+    return {FieldOrModel(model) for model in touched if model not in changed}
 
 
 def _may_continue_run(migration: Migration) -> bool:
