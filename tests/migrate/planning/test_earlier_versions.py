@@ -11,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 from django.db import migrations
-from django.db.models import BigAutoField, Index, IntegerField, ManyToManyField
+from django.db.models import BigAutoField, Index, IntegerField
 from django.test import override_settings
 
 from syzygy import Stage
@@ -22,7 +22,7 @@ from tests.support.commands import migrate, refusal
 from tests.support.marks import both_pipelines, only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sql import applied, column, query
+from tests.support.sql import applied, column, execute, query
 
 
 @contextmanager
@@ -112,18 +112,19 @@ def test_finished_deployment_in_a_forbidden_order_goes_back_the_way_it_came(
 def test_migration_that_is_now_unsafe_is_unapplied_in_the_stage_it_had(
     books: Books,
 ) -> None:
-    """2.1.0 renamed the model before the rollout, as the override does here."""
-    books.deploy(options={"db_table": "shop_book"})
-    fields = [
-        ("id", BigAutoField(primary_key=True)),
-        ("books", ManyToManyField("Book")),
-    ]
-    books.add(migrations.CreateModel("Shelf", fields))
-    migrate()
-    books.add(migrations.RemoveField("Shelf", "books"))
-    books.add(migrations.RenameModel("Book", "Work"), name="rename")
-    assert "in an earlier release" in refusal()
-    overrides = {"shop.0004_rename": Stage.PRE_DEPLOY}
+    """2.1.0 renamed the table before the rollout, as the override does here."""
+    books.deploy(code=IntegerField(null=True))
+    execute("CREATE TABLE notes (id bigint PRIMARY KEY)")
+    fields: Any = [("id", BigAutoField(primary_key=True))]
+    books.add(migrations.RemoveField("Book", "code"))
+    books.add(
+        migrations.CreateModel("Note", fields, {"managed": False, "db_table": "notes"}),
+        migrations.AlterModelOptions("Note", {}),
+        migrations.AlterModelTable("Note", "shop_note"),
+        name="rename",
+    )
+    assert "rename-table" in refusal()
+    overrides = {"shop.0003_rename": Stage.PRE_DEPLOY}
     with override_settings(MIGRATION_STAGES_OVERRIDE=overrides):
         migrate("--pre-deploy")
         migrate()
@@ -131,9 +132,9 @@ def test_migration_that_is_now_unsafe_is_unapplied_in_the_stage_it_had(
 
     migrate("--pre-deploy", "--rollback-to", release)
 
-    assert applied() == ["0001", "0002", "0004"]
+    assert applied() == ["0001", "0003"]
 
     migrate("--rollback-to", release)
 
-    assert applied() == ["0001", "0002"]
-    assert query("SELECT shelf_id, book_id FROM shop_shelf_books") == []
+    assert applied() == ["0001"]
+    assert query("SELECT id FROM notes") == []

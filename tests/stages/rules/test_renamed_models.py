@@ -38,17 +38,45 @@ def _deploy_shelf_of_books(books: Books) -> None:
         pytest.param(migrations.DeleteModel("Shelf"), id="model"),
     ],
 )
-def test_target_is_renamed_a_release_after_the_join_table_is_removed(
-    books: Books, removal: Operation
-) -> None:
+def test_target_is_renamed_after_the_rollout(books: Books, removal: Operation) -> None:
     books.add(removal)
-    books.add(migrations.RenameModel("Book", "Work"), name="rename")
+    books.add(migrations.RenameModel("Book", "Work"))
 
     run("check", "--tag=syzygy")
-    assert "Deploy the removal of shop_shelf_books in an earlier release" in refusal()
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002"]
     assert query("SELECT book_id FROM shop_shelf_books") == [(1,)]
 
-    with without(books, "shop.0004_rename"):
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_removal_and_rename_can_share_a_file(books: Books) -> None:
+    books.add(
+        migrations.RemoveField("Shelf", "books"), migrations.RenameModel("Book", "Work")
+    )
+
+    run("check", "--tag=syzygy")
+    migrate("--pre-deploy")
+
+    assert query("SELECT book_id FROM shop_shelf_books") == [(1,)]
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_new_field_of_the_renamed_target_needs_a_later_release(books: Books) -> None:
+    books.add(migrations.RemoveField("Shelf", "books"))
+    books.add(migrations.RenameModel("Book", "Work"), name="rename")
+    books.add(migrations.AddField("Work", "isbn", char(null=True)), name="add")
+
+    assert "Deploy shop.0004_rename in an earlier release" in refusal()
+    assert query("SELECT book_id FROM shop_shelf_books") == [(1,)]
+
+    with without(books, "shop.0005_add"):
         roll_out()
     roll_out()
 
