@@ -4,9 +4,8 @@ Django silently skips operations on an unmanaged model. If one of them swapped p
 with the change, a new column would never be created, or one that Django keeps would be
 dropped.
 
-An ``AlterModelOptions`` lists all the options that a model has from then on. So
-``managed = False`` shows in the operation itself, but it takes the earlier migrations
-to tell whether a model becomes managed or always was.
+An ``AlterModelOptions`` lists all the options that a model has from then on, so it
+takes the earlier migrations to tell whether ``managed`` is one that changes.
 """
 
 from collections.abc import Container
@@ -32,16 +31,16 @@ def stops_managing(info: OperationInfo, other: OperationInfo) -> bool:
     return not operation.options.get("managed", True)
 
 
-def starts_managing(
+def changes_managed(
     graph: MigrationGraph, migration: Migration, models: Container[ModelKey]
 ) -> bool:
-    """Return whether a migration makes one of these models managed."""
+    """Return whether a migration makes one of these models managed or unmanaged."""
     for info in analyze_migration(migration):
         operation, model = info.operation, info.model
         if not (isinstance(operation, AlterModelOptions) and model and model in models):
             continue
-        is_managed = operation.options.get("managed", True)
-        if is_managed and not _was_managed(graph, migration, model):
+        is_managed = bool(operation.options.get("managed", True))
+        if is_managed != _was_managed(graph, migration, model):
             return True
     return False
 

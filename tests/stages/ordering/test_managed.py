@@ -75,6 +75,24 @@ def test_column_stays_if_its_field_is_removed_after_the_model_is_unmanaged(
     books.assert_same_as_django()
 
 
+def test_column_stays_if_a_package_removes_its_field_in_a_file_that_is_split(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    deploy_book_and_shelf(books, managed=True)
+    books.add(
+        migrations.AddField("Shelf", "size", IntegerField(null=True)),
+        migrations.RemoveField("Book", "title"),
+        migrations.AlterModelOptions("Book", {"managed": False}),
+        migrations.RemoveField("Book", "code"),
+    )
+
+    roll_out()
+
+    assert column("code") == ["e"]
+    books.assert_same_as_django()
+
+
 def test_column_stays_if_its_field_is_removed_before_the_model_is_managed(
     books: Books,
 ) -> None:
@@ -102,6 +120,29 @@ def test_new_field_runs_ahead_of_other_options(
 
     assert applied() == ["0001", "0002", "0004"]
     assert column("pages") == [1]
+
+
+def test_model_that_stays_unmanaged_does_not_hold_up_a_new_field(books: Books) -> None:
+    deploy_book_and_shelf(books, managed=True)
+    books.add(migrations.AlterModelOptions("Shelf", {"managed": False}))
+    migrate()
+    books.add(
+        migrations.AlterModelOptions("Shelf", {"managed": False, "ordering": ["id"]}),
+        migrations.RemoveField("Book", "code"),
+    )
+    books.add(
+        migrations.AddField("Book", "pages", IntegerField(default=1)),
+        migrations.AlterModelTable("Shelf", "shelves"),
+    )
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002", "0003", "0005"]
+    assert column("pages") == [1]
+
+    migrate()
+
+    books.assert_same_as_django()
 
 
 def test_new_field_runs_ahead_of_another_model_becoming_managed(books: Books) -> None:
