@@ -583,3 +583,34 @@ def test_sql_only_builds_an_index_ahead_of_operations_that_do_not_name_it(
     earlier: Operation, expected: bool
 ) -> None:
     assert can_run_ahead(migrations.RunSQL(BUILD_PARTIAL_INDEX), of=earlier) is expected
+
+
+@pytest.mark.parametrize(
+    "removal",
+    [
+        migrations.RunSQL(
+            "", "", state_operations=[migrations.RemoveField("Book", "pages")]
+        ),
+        migrations.SeparateDatabaseAndState(
+            state_operations=[migrations.RemoveField("Book", "pages")]
+        ),
+    ],
+    ids=["empty-sql", "separate"],
+)
+def test_data_migration_overtakes_a_removal_from_the_state(
+    books: Books, removal: Operation
+) -> None:
+    books.deploy(pages=IntegerField())
+    books.insert(title="Emma", pages=474)
+    books.add(removal)
+    books.add(migrations.RunSQL("UPDATE shop_book SET title = 'Persuasion'", ""))
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0003"]
+    assert column("title") == ["Persuasion"]
+
+    migrate()
+
+    assert applied() == ["0001", "0002", "0003"]
+    assert column("pages") == [474]
