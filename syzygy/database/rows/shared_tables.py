@@ -6,11 +6,9 @@ as the filter only looks at each book and its own notes. But if it also looks at
 book's shelf, then changing one shelf affects every book on it.
 
 Each table in a query has an alias. An alias is called *private* here if each row that
-it reads belongs to just one of the queryset's rows. These aliases are private:
-
-- The queryset's own.
-- One that's joined to a private alias, other than by following a ``ForeignKey``.
-- One that a subquery matches with a unique column of a private alias.
+it reads belongs to just one of the queryset's rows. The queryset's own alias is
+private. So is any that a join or a subquery matches with a column of a private alias,
+if that column is unique or holds the primary key of the queryset's row.
 
 Any other alias is *shared*, and so is one that reads other rows of the queryset's own
 table. Raw SQL and the ``order_by()`` of a subquery aren't examined.
@@ -19,7 +17,7 @@ table. Raw SQL and the ``order_by()`` of a subquery aren't examined.
 from collections.abc import Iterator
 from typing import Any
 
-from django.db.models import Lookup, Subquery
+from django.db.models import Field, Lookup, Subquery
 from django.db.models.expressions import Col
 from django.db.models.lookups import Exact, In
 from django.db.models.sql import AND, Query
@@ -27,87 +25,95 @@ from django.db.models.sql import AND, Query
 from syzygy.database.rows.batches import get_db_table
 from syzygy.database.rows.fields import Rows
 
+# Maps each private alias to its field that holds the key of the queryset's row, if any.
+_PrivateAliases = dict[str, Field | None]
+
 
 def find_shared_tables(rows: Rows) -> set[str]:
     """Return the tables in a queryset where one row can affect several of ``rows``."""
-    return set(_search(rows, rows.query, private={get_db_table(rows)}))
+    private: _PrivateAliases = {get_db_table(rows): rows.model._meta.pk}
+    return set(_search(rows, rows.query, private, left_side=None))
 
 
-def _search(rows: Rows, query: Query, private: set[str]) -> Iterator[str]:
+def _search(
+    rows: Rows, query: Query, private: _PrivateAliases, left_side: Any
+) -> Iterator[str]:
     """Yield the table of each shared alias in a query and its subqueries.
 
-    ``private`` has the aliases that are already known to be private.
+    This adds the query's private aliases to ``private``. ``left_side`` is what the
+    query is compared with by ``in``, or ``None``.
     """
-    private = set(private)
+    matches = list(_find_matched_columns(query, left_side))
+    # Each pass may only find one more alias, which makes the next one private in turn.
+    for _ in query.alias_map:
+        for column, known in matches:
+            if column.alias in private or known.alias not in private:
+                continue
+            holds_key = private[known.alias] == known.target
+            if _is_private_match(rows, column, known, holds_key=holds_key):
+                private[column.alias] = column.target if holds_key else None
+
     for alias, table in query.alias_map.items():
-        if table.parent_alias in private and _is_private_join(rows, table):
-            private.add(alias)
         if query.alias_refcount[alias] and alias not in private:
             yield table.table_name
+    if not any(query.alias_refcount.values()) and query.subquery:
+        # A subquery without a filter only gets its alias when it's compiled.
+        yield query.get_meta().db_table
 
-    for subquery, left_side in _find_subqueries(_get_expressions(query)):
-        if not any(subquery.alias_refcount.values()):
-            # A subquery without a filter only gets its alias when it's compiled.
-            yield subquery.get_meta().db_table
+    for subquery, compared in _find_subqueries(_get_expressions(query)):
         # If a subquery reuses the name of an outer alias, it means its own table.
-        inherited = private.difference(subquery.alias_map)
-        matched = {
-            inner.alias
-            for inner, outer in _find_matched_columns(subquery, left_side)
-            if outer.alias in inherited and _is_private_match(rows, inner, outer)
-        }
-        yield from _search(rows, subquery, inherited | matched)
+        visible = private.keys() - subquery.alias_map.keys()
+        inherited = {alias: private[alias] for alias in visible}
+        yield from _search(rows, subquery, inherited, compared)
 
 
-def _is_private_join(rows: Rows, join: Any) -> bool:
-    """Return whether a join from a private alias leads to another private one."""
-    relation = join.join_field
-    if relation.many_to_one:
-        return False
-    if getattr(relation.remote_field, "parent_link", False):
-        return True  # With multi-table inheritance, this is the rest of the same row.
-    return join.table_name not in _get_own_tables(rows)
+def _is_private_match(rows: Rows, column: Col, known: Col, *, holds_key: bool) -> bool:
+    """Return whether ``column`` is private, given that it equals a private one.
+
+    ``holds_key`` says whether ``known`` holds the primary key of the queryset's row.
+    """
+    if not _is_in_own_table(rows, column):
+        return holds_key or known.target.unique
+    # In the queryset's own tables, only the row itself is private. With multi-table
+    # inheritance, a parent link leads to the rest of that row.
+    is_parent_link = getattr(known.target.remote_field, "parent_link", False)
+    is_own_link = is_parent_link and _is_in_own_table(rows, known)
+    return column.target.primary_key and (holds_key or is_own_link)
 
 
-def _is_private_match(rows: Rows, inner: Col, outer: Col) -> bool:
-    """Return whether matching a private ``outer`` column makes ``inner`` private."""
-    if inner.target.model._meta.db_table in _get_own_tables(rows):
-        # In the queryset's own table, only the row itself is private.
-        return inner.target.primary_key and outer.target.primary_key
-    return outer.target.unique
-
-
-def _get_own_tables(rows: Rows) -> set[str]:
-    """Return the tables of the queryset's model and of the models it inherits from."""
+def _is_in_own_table(rows: Rows, column: Col) -> bool:
+    """Return whether a column is in the table of the queryset's model or a parent's."""
     model = rows.model._meta.concrete_model
-    return {owner._meta.db_table for owner in [model, *model._meta.all_parents]}
+    tables = {owner._meta.db_table for owner in [model, *model._meta.all_parents]}
+    return column.target.model._meta.db_table in tables
 
 
-def _find_matched_columns(subquery: Query, left_side: Any) -> Iterator[tuple[Col, Col]]:
-    """Yield each of a subquery's columns that has to equal another, with that other.
+def _find_matched_columns(query: Query, left_side: Any) -> Iterator[tuple[Col, Col]]:
+    """Yield each of a query's columns that has to equal another, with that other.
 
-    Both of these filters match the ``book`` column of a note with the key of a book::
+    Each of these filters matches the ``book`` column of a note with the key of a book::
 
+        Q(note__text="")
         Exists(notes.filter(book=OuterRef("pk")))
         Q(pk__in=notes.values("book"))
-
-    ``left_side`` is what the subquery is compared with by ``in``, or ``None``.
     """
-    where = subquery.where
-    pairs = []
+    pairs: list[tuple[Any, Any]] = []
+    for alias, table in query.alias_map.items():
+        # The query's first table isn't joined to anything.
+        for parent_field, field in getattr(table, "join_fields", None) or []:
+            parent, child = Col(table.parent_alias, parent_field), Col(alias, field)
+            pairs += [(child, parent), (parent, child)]
+    where = query.where
     if where.connector == AND:
         conditions = [child for child in where.children if isinstance(child, Exact)]
         pairs += [(condition.lhs, condition.rhs) for condition in conditions]
     # With any of these, whether a note is selected also depends on other books' notes.
-    compares_rows = (
-        subquery.is_sliced or subquery.distinct_fields or where.contains_over_clause
-    )
-    if not compares_rows:
-        pairs += [(column, left_side) for column in subquery.select]
-    for inner, outer in pairs:
-        are_columns = isinstance(inner, Col) and isinstance(outer, Col)
-        if are_columns and inner.alias in subquery.alias_map:
-            yield inner, outer
+    if not (query.is_sliced or query.distinct_fields or where.contains_over_clause):
+        pairs += [(column, left_side) for column in query.select]
+    for column, other in pairs:
+        are_columns = isinstance(column, Col) and isinstance(other, Col)
+        if are_columns and column.alias in query.alias_map:
+            yield column, other
 
 
 def _get_expressions(query: Query) -> list[Any]:

@@ -1003,6 +1003,9 @@ WITHOUT_NOTES: dict[str, Callable[[Any, Any], Any]] = {
         books.filter(copies=7) | books.exclude(pk__in=notes.values("book"))
     ),
     "raw SQL": lambda books, notes: books.extra(where=["copies = 0"]),
+    "joined back to the book": lambda books, notes: books.exclude(
+        pk__in=notes.filter(book__title="Emma").values("book")
+    ),
 }
 
 
@@ -1023,6 +1026,37 @@ def test_subquery_may_read_each_row_and_its_own_related_rows(
 
     assert column("copies") == [1, 1, 1, 1, 1, 1]
     assert query("SELECT COUNT(*), COUNT(DISTINCT book_id) FROM shop_note") == [(6, 6)]
+
+
+@pytest.mark.parametrize(
+    "has_replies",
+    [
+        lambda replies: Exists(replies.filter(note__book=OuterRef("pk"))),
+        lambda replies: Q(pk__in=replies.values("note__book")),
+    ],
+    ids=["exists", "in"],
+)
+@pytest.mark.usefixtures("six_books")
+def test_subquery_may_start_from_rows_that_belong_to_a_related_row(
+    books: Books, has_replies: Callable[[Any], Any]
+) -> None:
+    """Each reply belongs to one note, and so to one book."""
+    note = models.ForeignKey("shop.Note", models.CASCADE)
+    key = models.AutoField(primary_key=True)
+    books.add(migrations.CreateModel("Reply", [("id", key), ("note", note)]))
+    migrate()
+    execute("INSERT INTO shop_note (book_id) SELECT id FROM shop_book")
+    execute("INSERT INTO shop_reply (note_id) SELECT id FROM shop_note")
+    replies = get_model("Reply").objects
+
+    def delete_replies(batch: Any) -> None:
+        for book in batch:
+            replies.filter(note__book=book.pk).delete()
+
+    queryset = get_model("Book").objects.filter(has_replies(replies))
+    for_each_batch(queryset, delete_replies)
+
+    assert not replies.exists()
 
 
 def test_subquery_may_read_the_links_of_each_row(books: Books, six_books: Any) -> None:
@@ -1091,6 +1125,27 @@ def test_write_is_refused_if_the_filter_reads_other_rows_of_a_parent_model(
         for_each_batch(novels, clear_prequels)
 
     assert column("prequel_id") == [6, None, None, None, None, None]
+
+
+@pytest.mark.usefixtures("six_books")
+def test_write_is_refused_if_related_rows_inherit_from_the_same_model(
+    books: Books,
+) -> None:
+    """Book 1 is a review of book 6, so finishing it would hide book 6."""
+    link = models.OneToOneField(
+        "shop.Book", models.CASCADE, parent_link=True, primary_key=True
+    )
+    subject = models.ForeignKey("shop.Book", models.CASCADE, related_name="reviews")
+    fields: list[Any] = [("book_ptr", link), ("subject", subject)]
+    books.add(migrations.CreateModel("Review", fields, bases=("shop.book",)))
+    migrate()
+    execute("INSERT INTO shop_review (book_ptr_id, subject_id) VALUES (1, 6), (2, 1)")
+    reviewed = get_model("Book").objects.filter(is_done=False, reviews__is_done=False)
+
+    with refused_with("dependent-batches"):
+        for_each_batch(reviewed, add_copy_and_mark_done)
+
+    assert column("copies") == [0, 0, 0, 0, 0, 0]
 
 
 def test_duplicates_can_be_deleted_as_advised(books: Books) -> None:
