@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from django.contrib.contenttypes.management import RenameContentType
 from django.core.management import CommandError
 from django.db.migrations import Migration
 
@@ -113,5 +112,5 @@ def _runs_python(run: MigrationRun) -> bool:
         for info in analyze(run.migration.operations, run.migration.app_label)
         for nested in info.running_operations
         # Django adds one of these after each RenameModel, and it's safe to repeat.
-        if not isinstance(nested.operation, RenameContentType)
+        if not nested.is_instance("RenameContentType")
     )
