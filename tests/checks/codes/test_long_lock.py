@@ -27,9 +27,10 @@ from syzygy.analysis.fields import has_db_index
 from syzygy.database.backends import base
 from syzygy.database.backends.mysql.server import get_version
 from tests.support.books import Books
-from tests.support.commands import migrate
+from tests.support.commands import migrate, refusal, run
+from tests.support.diagnostics import find_codes, find_warnings
 from tests.support.fields import char
-from tests.support.marks import is_mysql_9, only_servers
+from tests.support.marks import is_mysql_9, only_postgresql, only_servers
 from tests.support.planned import Step, read_document
 from tests.support.sql import execute
 
@@ -337,6 +338,50 @@ def test_check_without_a_database_agrees_with_the_plan(
         # Now no statement can be tried on an empty copy.
         execute("SET SESSION TRANSACTION READ ONLY")
     assert_check_agrees_with_plan(cases, settings, monkeypatch)
+
+
+@only_postgresql
+def test_update_under_the_lock_of_an_earlier_operation_is_predicted(
+    books: Books, settings: Any
+) -> None:
+    """Adding the column locks the table until the migration commits."""
+    books.deploy()
+    books.insert(title="Emma")
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    books.add(
+        migrations.AddField("Book", "size", models.IntegerField(null=True)),
+        migrations.RunSQL("UPDATE shop_book SET size = 1", ""),
+    )
+
+    [warning] = find_warnings(run("check_migrations", "--all"), "long-lock")
+
+    assert "This can lock shop_book for a long time if it's large" in warning
+    assert "its migration also runs Python code or SQL" in warning
+    assert find_codes(refusal(), "error") == ["long-lock"]
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("sql", "atomic"),
+    [
+        ("UPDATE shop_book SET size = 1", False),
+        ("UPDATE django_content_type SET model = model", True),
+        ("INSERT INTO shop_book (title) VALUES ('Emma')", True),
+    ],
+    ids=["not atomic", "another table", "no scan"],
+)
+def test_sql_that_does_not_scan_a_locked_table_is_not_reported(
+    books: Books, sql: str, atomic: bool
+) -> None:
+    books.deploy()
+    books.add(
+        migrations.AddField("Book", "size", models.IntegerField(null=True)),
+        migrations.RunSQL(sql, ""),
+        atomic=atomic,
+    )
+
+    assert not find_warnings(run("check_migrations", "--all"), "long-lock")
 
 
 def read_findings(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, Any]]:
