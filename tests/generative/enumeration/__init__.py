@@ -5,6 +5,8 @@ README.rst explains how to run the enumeration. These modules define the cases:
 - ``alphabet``: the field definitions, the things that can refer to a field, and the
   changes to a model. Start here.
 - ``cases``: the families of cases, which combine these in every possible way.
+- ``limits`` and ``postponed``: the families that vary sizes and ``on_delete``, and that
+  put each change next to an unrelated removal.
 - ``design``: one release's models and their source code.
 - ``habits``, ``renames`` and ``replacements``: the families with handwritten files.
   ``scripts`` has the source code for those files, and ``statements`` has their SQL.

@@ -172,6 +172,7 @@ OPTIONAL_PARTS = {
     "review": ("review", Part(model=_define_review())),
     "db_table": ("table", Part(option="db_table = 'shop_volume'")),
     "table_comment": ("comment", Part(option="db_table_comment = 'note'")),
+    "permission": ("permission", Part(option="permissions = [('lend', 'Can lend')]")),
     "unmanaged": ("managed", UNMANAGED),
     "order": ("order", Part(option="order_with_respect_to = 'author'")),
     "proxy": (

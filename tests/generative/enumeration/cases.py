@@ -6,7 +6,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
-from tests.generative.enumeration import habits, renames, replacements
+from tests.generative.enumeration import (
+    habits,
+    limits,
+    postponed,
+    renames,
+    replacements,
+)
 from tests.generative.enumeration.alphabet import (
     FIELD_CHANGES,
     FIELDS,
@@ -49,6 +55,11 @@ class Family(StrEnum):
     RENAMED = auto()
     # A new field takes over the name of one that has an index or a constraint.
     REPLACED = auto()
+    # A column, a key or an array changes size, or a foreign key changes its on_delete.
+    LIMITS = auto()
+    # A single change is made together with an unrelated removal, or after it.
+    BESIDE = auto()
+    BEHIND = auto()
 
 
 class Writer(StrEnum):
@@ -89,6 +100,8 @@ _SCRIPTS = {
     Family.HANDWRITTEN: habits.get_scripts,
     Family.RENAMED: renames.get_scripts,
     Family.REPLACED: replacements.get_scripts,
+    Family.BESIDE: postponed.get_scripts_beside,
+    Family.BEHIND: postponed.get_scripts_behind,
 }
 
 
@@ -132,6 +145,9 @@ def _get_changes() -> dict[Family, Changes]:
         Family.REFERENCE: _change_field_with_reference(),
         Family.MODEL: itertools.chain(_change_model_once(), _change_model_twice()),
         Family.REPLACED: replacements.get_changes(),
+        Family.LIMITS: limits.get_changes(),
+        Family.BESIDE: _add_removal(postponed.put_beside),
+        Family.BEHIND: _add_removal(postponed.put_behind),
     }
 
 
@@ -183,3 +199,26 @@ def _change_model_twice() -> Changes:
         is_visible = render(before) != render(between) != render(after)
         if can_follow and is_visible:
             yield f"{a}>{b}", [before, between, after]
+
+
+def _add_removal(put: Callable[[Design, Design], list[Design]]) -> Changes:
+    for name, (old, new) in _get_single_changes():
+        yield name, put(old, new)
+
+
+def _get_single_changes() -> Changes:
+    """Yield the changes to one thing, with only one example of each conversion."""
+    for name, designs in _change_field(list(FIELDS), lambda a, b: [a, b]):
+        a, b = name.split(">")
+        if "absent" in {a, b} or _get_class(FIELDS[a]) == _get_class(FIELDS[b]):
+            yield name, designs
+    for name, designs in _change_field_with_reference():
+        if ">keep_" in name:
+            yield name, designs
+    yield from _change_model_once()
+    yield from limits.get_changes()
+
+
+def _get_class(field: str) -> str:
+    _name, _equals, name_of_class = field.partition("(")[0].split()
+    return name_of_class

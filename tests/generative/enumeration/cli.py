@@ -130,10 +130,12 @@ def set_up_project(stack: ExitStack) -> EnumeratedProject:
     """Set up Django with the apps and a new database, until the stack closes."""
     folder = Path(stack.enter_context(TemporaryDirectory(prefix="enumeration-")))
     create_apps(folder, test_settings.VENDOR)
+    is_postgresql = test_settings.VENDOR == "postgresql"
+    contrib = ["django.contrib.postgres"] if is_postgresql else []
     settings.configure(
         DATABASES={"default": test_settings.DATABASES["default"]},
         DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",
-        INSTALLED_APPS=["syzygy", *APPS],
+        INSTALLED_APPS=["syzygy", *contrib, *APPS],
         SECRET_KEY=test_settings.SECRET_KEY,
         TIME_ZONE="UTC",
         USE_I18N=False,

@@ -59,6 +59,11 @@ POSTGRESQL_SCHEMA = """
     UNION ALL
     SELECT 'public', 'function ' || proname
     FROM pg_proc WHERE pronamespace = 'public'::regnamespace
+    UNION ALL
+    SELECT 'database', 'extension ' || extname FROM pg_extension
+    UNION ALL
+    SELECT 'database', 'collation ' || collname
+    FROM pg_collation WHERE collnamespace = 'public'::regnamespace
 """
 POSTGRESQL_SEQUENCES = """
     SELECT sequencename, last_value FROM pg_sequences WHERE sequencename LIKE 'shop%'

@@ -31,6 +31,13 @@ class Run:
     report: Report
     before: Snapshot
     after: Snapshot
+    permissions: set[str]
+
+    @property
+    def provisions(self) -> set[str]:
+        """The permissions, extensions and collations that a release can use now."""
+        objects = {line for line in self.after.schema if line.startswith("database: ")}
+        return objects | {f"permission {codename}" for codename in self.permissions}
 
     @property
     def has_succeeded(self) -> bool:
@@ -170,7 +177,7 @@ class Deployment:
         before = self.snapshot
         report = run_command("migrate", *arguments)
         self._snapshot = None
-        return Run(report, before, self.snapshot)
+        return Run(report, before, self.snapshot, self.project.permissions)
 
     def check_migrations(self) -> Report:
         """Run Syzygy's ``check_migrations``."""

@@ -15,8 +15,7 @@ FIELD_CLASSES = {
         "EmailField FileField FilePathField ImageField SlugField URLField"
     ),
     "It differs only in its range from an integer field of the alphabet.": (
-        "AutoField PositiveBigIntegerField PositiveSmallIntegerField SmallAutoField "
-        "SmallIntegerField"
+        "AutoField PositiveSmallIntegerField SmallAutoField"
     ),
     "It is rarely converted. The simulator adds, alters and removes it.": (
         "BinaryField DurationField GenericIPAddressField TimeField"

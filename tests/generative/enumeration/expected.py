@@ -1,4 +1,4 @@
-"""The known faults and intended differences from Django. None of them lose data."""
+"""The known faults and intended differences from Django."""
 
 import re
 from dataclasses import dataclass
@@ -136,6 +136,16 @@ INTENDED = [
         details=r"It can't write -1 to other: .*",
     ),
     Expected(
+        reason="A release's largest value doesn't fit the other column.",
+        page="converting.rst",
+        sentence=(
+            "During the rollout, a write that can't be converted fails with the same "
+            "database error."
+        ),
+        kinds={Kind.LARGEST_IN_CONVERSION},
+        details=r".*them: (Data|Integrity|Operational)Error: .*",
+    ),
+    Expected(
         reason="After the rollout, the new release writes a text that is no time.",
         page="rare-cases.rst",
         sentence=(
@@ -245,6 +255,49 @@ INTENDED = [
         kinds={Kind.INVALID_ROW},
         cases="reference/django/forbid_null>remove_to_field",
         details=r"(The (new|old) release can write NULL to f\.\n?)+",
+    ),
+    Expected(
+        reason="A key with DO_NOTHING has no constraint during the rollout.",
+        page="rare-cases.rst",
+        sentence=(
+            "If that release doesn't have the key or its constraint, the deletion "
+            "succeeds and leaves a dangling key."
+        ),
+        kinds={Kind.DANGLING_KEY},
+        cases=r"\w+/\w+/(do_nothing>(no_\w+|loose_cascade)|loose_cascade>do_nothing)",
+    ),
+    Expected(
+        reason="A key with DO_NOTHING follows the other release's DB_CASCADE.",
+        page="rare-cases.rst",
+        sentence="If it has ``DB_CASCADE``, **the referencing rows are deleted too**.",
+        kinds={Kind.DELETION_LOSES},
+        cases=r"\w+/\w+/(do_nothing>db_cascade|db_cascade>do_nothing)",
+    ),
+    Expected(
+        reason="Django's makemigrations writes a new permission to a postponed file.",
+        page="stages.rst",
+        sentence="These run with the rest of their migration",
+        kinds={Kind.NOT_PROVIDED},
+        cases="beside/django/add_(permission|proxy)",
+    ),
+    Expected(
+        reason="An extension or a collation is in the same file as a removal.",
+        page="stages.rst",
+        sentence=(
+            "A PostgreSQL extension or collation is postponed if it shares a file with "
+            "a post-deploy operation."
+        ),
+        kinds={Kind.NOT_PROVIDED},
+        cases="beside/django/add_(extension|collation)",
+    ),
+    Expected(
+        reason="A release writes a number that only an unsigned column can hold.",
+        page="mysql.rst",
+        sentence="Syzygy ignores that extra range.",
+        kinds={Kind.OLD_ACTION, Kind.NEW_ACTION},
+        cases=r".*positive.*",
+        databases="MySQL|MariaDB",
+        details=r"It can't insert its largest values .*Out of range value.*",
     ),
 ]
 
@@ -433,6 +486,16 @@ KNOWN_FAULTS = [
         kinds={Kind.FAILS_WITHOUT_REFUSING},
         cases="replaced/django/(convert|rename_then_add)>together>remove_last",
         details=r"(?s).*(no field named 'f_before'|error in index).*",
+    ),
+    Expected(
+        reason="A key loses DB_CASCADE and is then removed, without a warning.",
+        page="rare-cases.rst",
+        sentence=(
+            "``check_migrations`` doesn't warn that a removed key stops cascading if "
+            "the same deployment first replaces its ``DB_CASCADE``"
+        ),
+        kinds={Kind.DANGLING_KEY},
+        cases=r"remove/\w+/fk_db_cascade>\w+",
     ),
 ]
 EXPECTED = [*INTENDED, *KNOWN_FAULTS]

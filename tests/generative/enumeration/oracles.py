@@ -17,7 +17,13 @@ from tests.generative.enumeration.databases import Cell, Snapshot
 from tests.generative.enumeration.deployment import Run
 from tests.generative.enumeration.reference import Reference
 from tests.generative.enumeration.results import Kind, Objections
-from tests.generative.enumeration.rows import FIRST_ROWS, NEW_ROWS, Row, is_in_rows
+from tests.generative.enumeration.rows import (
+    ALL_ROWS,
+    FIRST_ROWS,
+    NEW_ROWS,
+    Row,
+    is_in_rows,
+)
 from tests.generative.simulator.commands import Status
 
 NOT_RESTORED = "Couldn't restore part of the schema"
@@ -182,6 +188,12 @@ class Oracles:
         """Oracle 2, for the ``migrate`` that follows a rollback."""
         if not run.has_succeeded and self.django.can_redo():
             yield Kind.REDO_STOPS, run.error
+
+    def judge_provisions(self, pre_deploy: Run) -> Objections:
+        """Oracle 13, for a ``--pre-deploy`` that has succeeded."""
+        django = self.django.migrate(ALL_ROWS)
+        if django.has_succeeded:
+            yield Kind.NOT_PROVIDED, sorted(django.provisions - pre_deploy.provisions)
 
     def judge_insert(self, pre_deploy: Run, row: Row, error: str) -> Objections:
         """Oracle 5, for an insert after ``--pre-deploy``."""

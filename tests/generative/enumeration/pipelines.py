@@ -1,7 +1,7 @@
 """The pipelines that each case goes through. README.rst lists them."""
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
 from functools import partial
@@ -10,7 +10,11 @@ from syzygy.database.backends import base
 from tests.generative.enumeration import renames, replacements, twins
 from tests.generative.enumeration.actions import Trials
 from tests.generative.enumeration.cases import Case, Family, Writer, scramble
-from tests.generative.enumeration.coexistence import judge_warnings
+from tests.generative.enumeration.coexistence import (
+    Harm,
+    find_announced,
+    judge_warnings,
+)
 from tests.generative.enumeration.databases import Snapshot
 from tests.generative.enumeration.declarations import Declarations
 from tests.generative.enumeration.deployment import Checkpoint, Deployment, Run
@@ -27,6 +31,8 @@ LARGE_TABLE_BYTES = base.LARGE_TABLE_BYTES
 # The commands of a rollback, without the option that names the old release.
 AT_ONCE: list[list[str]] = [[]]
 IN_STAGES = [["--pre-deploy"], []]
+# These families are only about what happens between the two commands.
+ONLY_STAGED = {Family.LIMITS, Family.BESIDE, Family.BEHIND}
 
 # Up to six cases have the same twin. The key is its name and the pipeline.
 _twin_outcomes: dict[tuple[str, str], list[twins.Outcome]] = {}
@@ -81,7 +87,9 @@ def _play_against_django(
     except NotWritten as error:
         _record_refusal(error, result)
         return
-    if case.writer is Writer.SYZYGY and rollout == original:
+    # Beside a removal, Syzygy's files have to be better than Django's for some changes.
+    is_repeated = case.writer is Writer.SYZYGY and case.family is not Family.BESIDE
+    if is_repeated and rollout == original:
         result.events.append("Syzygy writes the same files as Django.")
         return
     _log_files(rollout)
@@ -94,8 +102,11 @@ def _play_against_django(
     else:
         oracles = Oracles(case, django, Reference(project, original))
     pipelines = Pipelines(Deployment(project, rollout), oracles, setting, result)
-    pipelines.run()
-    if case.releases:
+    if case.family in ONLY_STAGED:
+        pipelines.run_rollout()
+    else:
+        pipelines.run()
+    if case.releases or pipelines.dangling_keys:
         pipelines.run_check()
     if rollout.earlier and setting.has_rollbacks:
         pipelines.run_redo(rollout.earlier)
@@ -201,6 +212,8 @@ class Pipelines:
         self._baseline = oracles.django.get_baseline()
         self._has_large_tables = False
         self._trials: Trials | None = None
+        # What the releases' deletions have left behind in the staged pipeline.
+        self.dangling_keys: list[str] = []
         self._pre_deployed: tuple[Run, Checkpoint] | None = None
 
     def run(self) -> None:
@@ -211,12 +224,8 @@ class Pipelines:
             self.result.events.append("Django fails.")
             self.run_empty()
         self.run_plain()
-        pre_deploy = self.run_staged()
-        if is_clean_refusal(pre_deploy):
-            self.result.events.append("--pre-deploy refuses.")
-            if self._baseline.serves_both:
-                self.result.refusal = pre_deploy.report.error
-        elif pre_deploy.has_succeeded and pre_deploy.before == pre_deploy.after:
+        pre_deploy = self.run_staged(has_rollback=self.setting.has_rollbacks)
+        if pre_deploy.has_succeeded and pre_deploy.before == pre_deploy.after:
             self.result.events.append("--pre-deploy changes no table.")
             self.run_unchanged(pre_deploy)
         elif pre_deploy.has_succeeded:
@@ -224,6 +233,13 @@ class Pipelines:
             if self.setting.has_rollbacks:
                 self.run_abort()
                 self.run_withdraw()
+
+    def run_rollout(self) -> None:
+        """Take only the staged pipeline, and also check what it provides in time."""
+        pre_deploy = self.run_staged(has_rollback=False)
+        if pre_deploy.has_succeeded:
+            self.result.events.append("--pre-deploy accepts.")
+            self._add("staged", self.oracles.judge_provisions(pre_deploy))
 
     def run_empty(self) -> None:
         """Run ``migrate`` without rows."""
@@ -239,10 +255,14 @@ class Pipelines:
         run = self.deployment.migrate()
         self._add("plain", self.oracles.judge_migrate(run, ALL_ROWS))
 
-    def run_staged(self) -> Run:
+    def run_staged(self, *, has_rollback: bool) -> Run:
         """Run both stages, with writes between them. Return the first run."""
         self._enter("staged")
         pre_deploy = self._pre_deploy()
+        if is_clean_refusal(pre_deploy):
+            self.result.events.append("--pre-deploy refuses.")
+            if self._baseline.serves_both:
+                self.result.refusal = pre_deploy.report.error
         if not pre_deploy.has_succeeded:
             self._add("staged", self.oracles.judge_failed_pre_deploy(pre_deploy))
             return pre_deploy
@@ -250,8 +270,9 @@ class Pipelines:
         trials = self._trials = self.deployment.try_both_releases()
         self._add("staged", self._baseline.judge(trials, pre_deploy.report.output))
         self._add("staged", judge_warnings(trials, pre_deploy.report.output))
+        self.dangling_keys = self._baseline.find_dangling_keys(trials)
         run = self.deployment.migrate()
-        if run.has_succeeded and self.setting.has_rollbacks:
+        if run.has_succeeded and has_rollback:
             self.run_rollback(pre_deploy.before if error else self._django.before)
         rows = FIRST_ROWS if error else ALL_ROWS
         self._add("staged", self.oracles.judge_insert(pre_deploy, Row.OLD, error))
@@ -307,6 +328,8 @@ class Pipelines:
             self.deployment.begin(FIRST_ROWS)
             report = self.deployment.check_migrations()
             self._add("check", judge_warnings(self._trials, report.output))
+            if Harm.DANGLING_KEYS not in find_announced(report.output):
+                self._add("check", [(Kind.DANGLING_KEY, self.dangling_keys)])
 
     def run_redo(self, earlier: Rollout) -> None:
         """Begin to roll back both releases of a case, and then go forward again."""
@@ -367,7 +390,7 @@ class Pipelines:
                     break
         return rollback
 
-    def _add(self, pipeline: str, objections: Objections) -> None:
+    def _add(self, pipeline: str, objections: Iterable[tuple[Kind, list[str]]]) -> None:
         self.result.findings += [
             Finding(pipeline, kind, details, self._has_large_tables)
             for kind, details in objections

@@ -1,5 +1,6 @@
 """What plain Django does with the same files."""
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
@@ -20,6 +21,8 @@ from tests.generative.enumeration.rows import (
 )
 from tests.generative.enumeration.writers import Rollout
 from tests.generative.simulator import plain_operations
+
+REMOVAL_FROM_BOOK = re.compile(r"RemoveField\(\s+model_name='book'")
 
 
 class PlainMigration(migrations.Migration):
@@ -62,9 +65,7 @@ class Reference:
 
     def __init__(self, project: EnumeratedProject, rollout: Rollout) -> None:
         self._deployment = Deployment(project, rollout)
-        self.removes_field = any(
-            "RemoveField" in text for text in rollout.files.values()
-        )
+        self.removes_field = any(map(REMOVAL_FROM_BOOK.search, rollout.files.values()))
         self.migrate = cache(self._migrate)
         self._baseline: Baseline | None = None
         self.revert = cache(self._revert)

@@ -11,6 +11,7 @@ from django.db import DatabaseError, connection, transaction
 from django.db.models import AutoField, Model, QuerySet
 
 from tests.generative.enumeration.databases import Cell
+from tests.settings import VENDOR
 
 # Each default of the alphabet is the key of an author, as is each ordinary value.
 AUTHORS = 20
@@ -38,7 +39,10 @@ LARGEST_VALUES = {
     "IntegerField": 2**31 - 1,
     "JSONField": {"a": ["x" * 300]},
     "OneToOneField": AUTHORS,
-    "PositiveIntegerField": 2**31 - 1,
+    # These two are unsigned on MySQL.
+    "PositiveBigIntegerField": 2**64 - 1 if VENDOR == "mysql" else 2**63 - 1,
+    "PositiveIntegerField": 2**32 - 1 if VENDOR == "mysql" else 2**31 - 1,
+    "SmallIntegerField": 2**15 - 1,
     "TextField": "9" * 300,
     "UUIDField": UUID(int=2**128 - 1),
 }
@@ -65,6 +69,8 @@ NEW_ROWS = (Row.NEW, Row.LARGEST)
 
 def get_ordinary_value(field: Any, number: int) -> object:
     """Return a value for a field that most other types can hold too."""
+    if field.get_internal_type() == "ArrayField":
+        return [get_ordinary_value(field.base_field, number)]
     values = {
         "BooleanField": number % 2 == 1,
         "CharField": str(number),
@@ -78,6 +84,8 @@ def get_ordinary_value(field: Any, number: int) -> object:
 
 def get_largest_value(field: Any) -> object:
     """Return the value that another type is least likely to hold."""
+    if field.get_internal_type() == "ArrayField":
+        return [get_largest_value(field.base_field)]
     if field.get_internal_type() == "DecimalField":
         return Decimal("9" * field.max_digits).scaleb(-field.decimal_places)
     if field.get_internal_type() == "CharField":
@@ -106,7 +114,7 @@ def insert(models: Sequence[type[Model]], row: Row) -> str:
     try:
         with transaction.atomic():
             book = None
-            for model in filter(_gets_rows, models):
+            for model in filter(gets_rows, models):
                 instance = model(**get_values(model, row, book))
                 instance.save_base(force_insert=True)
                 book = book or instance
@@ -126,7 +134,7 @@ def describe_error(error: Exception) -> str:
 
 def find_book(models: Sequence[type[Model]]) -> type[Model] | None:
     """Return the model ``Book`` under any name, if a release has it."""
-    return next(filter(_gets_rows, models), None)
+    return next(filter(gets_rows, models), None)
 
 
 def select(model: type[Model], row: Row) -> QuerySet[Any]:
@@ -161,17 +169,19 @@ def _insert_links(book: Model, row: Row) -> None:
     field: Any
     for field in book._meta.many_to_many:
         through = field.remote_field.through
-        if not _gets_rows(through):
+        if not gets_rows(through):
             link = through(id=FIRST_NUMBERS["Link"] + row, author_id=int(row))
             setattr(link, field.m2m_column_name(), book.pk)
             link.save_base(force_insert=True)
 
 
-def _gets_rows(model: type[Model]) -> bool:
+def gets_rows(model: type[Model]) -> bool:
+    """Return whether each ``Row`` is inserted into a model's table."""
     return model.__name__ in FIRST_NUMBERS and not model._meta.proxy
 
 
 def get_values(model: type[Model], row: Row, book: Model | None) -> dict[str, object]:
+    """Return the values of a row. ``book`` is the one that it refers to, if any."""
     values: dict[str, object] = {}
     field: Any
     for field in model._meta.concrete_fields:

@@ -14,6 +14,7 @@ from django.db.models.functions import Cast
 
 from syzygy import Stage
 from syzygy.operations import Backfill, ConvertFields
+{imports}
 
 
 class Migration(migrations.Migration):
@@ -35,12 +36,14 @@ class File:
     app: str = "shop"
     # Further lines of the Migration class, such as its stage.
     attributes: Sequence[str] = ()
+    imports: str = ""
 
     def render(self, dependencies: list[tuple[str, str]]) -> str:
         """Return the source of the file."""
         operations = ",\n        ".join(self.operations)
         is_atomic = "CONCURRENTLY" not in operations and "Backfill" not in operations
         return MIGRATION.format(
+            imports=self.imports,
             dependencies=dependencies,
             operations=operations,
             is_atomic=is_atomic,

@@ -22,6 +22,7 @@ from tests.generative.enumeration.expected import (
     KNOWN_FAULTS,
 )
 from tests.generative.enumeration.results import Kind
+from tests.settings import VENDOR
 from tests.support import ROOT
 
 FIELD_CLASSES = [
@@ -100,9 +101,15 @@ def test_first_cases_are_a_fair_sample(case_names: list[str]) -> None:
 def test_each_name_in_the_regressions_file_is_a_case(case_names: list[str]) -> None:
     """Each case that ``regressions.txt`` lists is still one that gets generated."""
     regressions = {name for name, _ in read_regressions()}
-    # Only Django 6.1 and later have DB_CASCADE.
+    # Only PostgreSQL has arrays, extensions and CreateCollation.
+    if VENDOR != "postgresql":
+        pattern = re.compile(r".*(_array|/add_extension|/add_collation)")
+        regressions = {name for name in regressions if not pattern.fullmatch(name)}
+    # Only Django 6.1 and later have DB_CASCADE and DB_SET_NULL.
     if not hasattr(models, "DB_CASCADE"):
-        regressions = {name for name in regressions if "db_cascade" not in name}
+        regressions = {
+            name for name in regressions if not re.search("db_(cascade|set_null)", name)
+        }
     assert regressions <= set(case_names)
 
 

@@ -22,6 +22,9 @@ pytestmark = pytest.mark.slow
 
 # How many shards to divide the cases into, so that one takes about twenty seconds.
 SHARDS = {"sqlite": 500, "postgresql": 1500, "mysql": 4000}
+# The same for the families that only test the rollout itself, which are much quicker.
+LIMITS_SHARDS = {"sqlite": 2, "postgresql": 10, "mysql": 10}
+POSTPONED_SHARDS = {"sqlite": 15, "postgresql": 70, "mysql": 80}
 
 
 only_on_sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="It needs no server.")
@@ -73,6 +76,24 @@ def test_sample_has_no_fault(shard: int) -> None:
     compared with plain Django. ``run_enumeration()`` asserts that the exit status is 0.
     """
     run_enumeration(f"--shard={shard}/{SHARDS[VENDOR]}")
+
+
+@on_each_database
+def test_each_release_can_write_its_limits_and_delete_its_rows() -> None:
+    """Deploy a sample of the changes to a column's size or a key's ``on_delete``.
+
+    ``regressions.txt`` has the cases of this family that once found a fault.
+    """
+    run_enumeration("--family=limits", f"--shard=1/{LIMITS_SHARDS[VENDOR]}")
+
+
+@on_each_database
+def test_change_works_next_to_a_postponed_removal() -> None:
+    """Deploy a sample of the changes together with an unrelated removal, or after it.
+
+    ``regressions.txt`` has the cases of these families that once found a fault.
+    """
+    run_enumeration("--family=beside,behind", f"--shard=1/{POSTPONED_SHARDS[VENDOR]}")
 
 
 @on_each_database
