@@ -59,6 +59,8 @@ def remove_and_insert(books: Books, field: models.Field) -> Any:
         ),
         pytest.param(models.DateField(default=""), dt.date(1970, 1, 1), id="invalid"),
         pytest.param(char(1, default="Pending"), "", id="too long"),
+        pytest.param(char(1, default=False), "", id="too long as text"),
+        pytest.param(char(32, default=uuid.uuid4), "", id="too long with hyphens"),
         pytest.param(models.PositiveIntegerField(default=-1), 0, id="negative"),
         pytest.param(
             models.SmallIntegerField(default=100_000),
@@ -67,6 +69,7 @@ def remove_and_insert(books: Books, field: models.Field) -> Any:
             marks=only_servers,
         ),
         pytest.param(money(3, 2, default=10), 0, id="too many digits"),
+        pytest.param(money(3, 2, default="10.00"), 0, id="too many digits as text"),
         pytest.param(
             EncodedField(max_length=1, default=read_removed_field),
             None,
@@ -94,6 +97,7 @@ def test_unusable_default_gives_way_to_an_empty_value(
     ("field", "expected"),
     [
         pytest.param(char(7, default="Pending"), "Pending", id="longest text"),
+        pytest.param(char(5, default=False), "False", id="fits as text"),
         pytest.param(models.SmallIntegerField(default=32_767), 32_767, id="largest"),
         pytest.param(money(3, 2, default=-9), -9, id="most digits"),
         pytest.param(models.EmailField(default="none"), "none", id="fails validation"),
