@@ -11,7 +11,7 @@ from django.db import migrations, models
 from tests.support.books import Books
 from tests.support.commands import migrate, run
 from tests.support.fields import char, money
-from tests.support.marks import only_servers
+from tests.support.marks import both_pipelines, only_servers
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import column, execute, query
@@ -174,5 +174,21 @@ def test_removed_unique_field_is_filled_for_a_rollback(
     execute("INSERT INTO shop_book (title) VALUES ('new release')")
 
     migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert None not in column("token")
+
+
+@both_pipelines
+def test_unique_field_is_filled_if_the_next_release_takes_its_removal_back(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy(token=char(40, unique=True, default=uuid.uuid4))
+    books.add(migrations.RemoveField("Book", "token"), name="removal")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('withdrawn release')")
+    books.delete("0002_removal")
+    books.add(migrations.AddField("Book", "note", char(null=True)))
+
+    migrate(*first_step)
 
     assert None not in column("token")
