@@ -23,6 +23,7 @@ from django.db.models import (
     Field,
     GeneratedField,
     IntegerField,
+    ManyToManyField,
     OneToOneField,
     PositiveBigIntegerField,
     SlugField,
@@ -38,9 +39,10 @@ from tests.support.commands import migrate, refusal, roll_out
 from tests.support.fields import char, money, refer
 from tests.support.makemigrations import make, read_operations_by_migration
 from tests.support.marks import only_mysql, only_postgresql
+from tests.support.relations import create
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sql import applied, column
+from tests.support.sql import applied, column, query
 
 
 def deploy(books: Books, fields: dict[str, Any]) -> ProjectState:
@@ -566,3 +568,27 @@ def test_field_moves_to_a_sibling_in_one_release(books: Books) -> None:
     objects(old, "Ebook").create(note="old")
     objects(new, "Atlas").create(note="new")
     finish_like_django()
+
+
+# Many-to-many fields, which have no column
+
+
+def test_db_column_does_not_keep_a_join_table_but_the_advised_db_table_does(
+    books: Books,
+) -> None:
+    books.add(create("Tag"))
+    books.deploy(tags=ManyToManyField("shop.Tag"))
+    with_column: Field = ManyToManyField("shop.Tag", db_column="tags")
+    rename = migrations.RenameField("Book", "tags", "labels")
+    books.add(migrations.AlterField("Book", "tags", with_column), rename)
+
+    assert 'db_table="shop_book_tags"' in refusal()
+
+    with_table: Field = ManyToManyField(
+        "shop.Tag", db_column="tags", db_table="shop_book_tags"
+    )
+    books.correct(migrations.AlterField("Book", "tags", with_table), rename)
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002", "0003"]
+    assert query("SELECT * FROM shop_book_tags") == []
