@@ -172,6 +172,35 @@ def test_unapplying_a_new_proxy_is_not_marked(books: Books) -> None:
     assert 'Reverse "Create model Shelf" (DESTROYS DATA)\n' in listing
 
 
+class OnlyDefaultDatabaseRouter:
+    def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
+        return db == "default"
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        migrations.RemoveField("Book", "code"),
+        migrations.DeleteModel("Book"),
+        migrations.RunSQL("DELETE FROM shop_book"),
+    ],
+)
+def test_postponed_operation_is_only_marked_in_the_database_it_runs_in(
+    books: Books, settings: Any, operation: Any
+) -> None:
+    """The "other" database records the migrations, but doesn't have the table."""
+    settings.DATABASE_ROUTERS = [OnlyDefaultDatabaseRouter()]
+    books.deploy(code=char())
+    books.add(operation, stage=Stage.POST_DEPLOY)
+
+    with_table = migrate("--pre-deploy", "--plan")
+    without_table = migrate("--pre-deploy", "--plan", "--database", "other")
+
+    assert f"    {operation.describe()} (DESTROYS DATA)\n" in with_table
+    assert f"    {operation.describe()}\n" in without_table
+    assert "  Destroys data: no\n" in without_table
+
+
 # Progress.
 
 
