@@ -21,8 +21,9 @@ from syzygy.utils import output
 from tests.support.books import Books, migrate_with_django
 from tests.support.commands import is_undeployed, migrate, read_status, run
 from tests.support.diagnostics import read_warnings
-from tests.support.fields import char
+from tests.support.fields import char, refer
 from tests.support.marks import only_postgresql
+from tests.support.planned import read_plan
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
 from tests.support.sql import applied, column, execute
@@ -199,6 +200,28 @@ def test_postponed_operation_is_only_marked_in_the_database_it_runs_in(
     assert f"    {operation.describe()} (DESTROYS DATA)\n" in with_table
     assert f"    {operation.describe()}\n" in without_table
     assert "  Destroys data: no\n" in without_table
+
+
+def test_dropping_the_order_column_is_marked(books: Books) -> None:
+    """``order_with_respect_to`` keeps the rows' order in a column named ``_order``."""
+    books.deploy(
+        series=refer("shop.Book", null=True, related_name="+"),
+        sequel=refer("shop.Book", null=True, related_name="+"),
+    )
+    books.add(migrations.AlterOrderWithRespectTo("Book", "series"))
+    books.add(migrations.AlterOrderWithRespectTo("Book", "sequel"))
+    books.add(migrations.AlterOrderWithRespectTo("Book", None))
+
+    forwards = read_plan()
+    migrate()
+    backwards = read_plan("shop", "0001")
+
+    assert [step["migration"] for step in forwards if step["destructive"]] == [
+        "shop.0004_step"
+    ]
+    assert [step["migration"] for step in backwards if step["destructive"]] == [
+        "shop.0002_step"
+    ]
 
 
 # Progress.
