@@ -117,6 +117,8 @@ def format_totals(
     migrations = [run.migration for run in runs if run]
     if any(map(_may_hide_locks, [*migrations, *postponed])):
         locks.append("unknown for Python code or SQL that Syzygy can't analyze")
+    if any(planned.step.is_unplanned for planned in plan):
+        locks.append("not yet known for the steps that can't be planned")
     if postponed_locks is None:
         locks.append(f"not yet known for the steps {when}")
     yield _format_section("Long locks on large tables", locks or ["none"])

@@ -63,6 +63,8 @@ class Step:
     may_touch_large_table: bool = False
     # Reasons why the SQL that actually runs may differ from ``statements``.
     caveats: Sequence[str] = ()
+    # Whether a preview stopped before this step, so its SQL and locks aren't known.
+    is_unplanned: bool = False
     # Warnings to show in the plan, even if the table is small.
     warnings: Sequence[str] = ()
     # The reason why the step can't avoid taking a long lock on a table, if any.

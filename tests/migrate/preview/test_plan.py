@@ -12,7 +12,7 @@ import pytest
 from django.db import connection, migrations
 from django.db.models import BigIntegerField, Index, IntegerField, UUIDField
 
-from syzygy import signals
+from syzygy import Stage, signals
 from syzygy.database.backends import errors, get_backend
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.postgresql import probe
@@ -223,6 +223,33 @@ def test_default_that_writes_is_not_run_by_the_plan(books: Books) -> None:
         "shop.0003_delete"
     ]
     assert column("title") == ["a"]
+
+
+def test_plan_gives_no_all_clear_for_steps_it_cannot_plan(books: Books) -> None:
+    """Planning stops at the default that writes, before it reaches 0003 and 0004."""
+    books.deploy()
+    books.insert(title="a")
+    books.add(
+        migrations.AddField(
+            "Book", "stock", IntegerField(default=insert_book_and_return_1)
+        )
+    )
+    books.add(migrations.AddIndex("Book", Index(fields=["title"], name="by_title")))
+
+    plan = migrate("--pre-deploy", "--plan")
+
+    assert "  Destroys data: no\n" in plan
+    assert "large tables: not yet known for the steps that can't be planned\n" in plan
+
+    books.add(migrations.RunPython(fail_if_called), stage=Stage.PRE_DEPLOY)
+
+    plan = migrate("--pre-deploy", "--plan")
+    steps = read_plan("--pre-deploy")
+
+    assert "  Destroys data: unknown for Python code" in plan
+    assert [step["migration"] for step in steps if step["runs_python"]] == [
+        "shop.0004_step"
+    ]
 
 
 @only_servers
