@@ -479,6 +479,24 @@ def read_n_of_second_book() -> int:
     return int(column("n")[1])
 
 
+@only_postgresql
+def test_lock_that_is_taken_after_code_runs_is_a_long_lock(books: Books) -> None:
+    """The commit checks the foreign keys that the code wrote, with the table locked."""
+    books.deploy(code=char())
+    books.insert(title="a", code="x")
+    books.count_as_large()
+    books.add(
+        migrations.RunPython(fail_if_called),
+        migrations.RemoveField("Book", "code"),
+        stage=Stage.POST_DEPLOY,
+    )
+
+    plan = migrate("--plan")
+
+    assert "shop_book is locked" in read_warnings(plan)
+    assert "shop_book because Python code runs in the same transaction." in plan
+
+
 def insert_second_book(apps: Any, schema_editor: Any) -> None:
     apps.get_model("shop", "Book").objects.create(title="b", n=2)
 
