@@ -7,6 +7,7 @@ start. A command is only refused if it would alter the interrupted migration's t
 or abandon a drop that the migration has started.
 """
 
+import re
 from collections.abc import Container, Iterable, Sequence
 from copy import copy
 from dataclasses import replace
@@ -38,6 +39,10 @@ from syzygy.migrate.steps.step import JournalUpdate, Step, StepKind, Steps
 from syzygy.stages.ordering import split
 from syzygy.stages.schedule import Schedule
 from syzygy.utils.output import format_migration, say
+
+# Matches the statement that follows ADD COLUMN if a text or binary field has an empty
+# default.
+_EMPTIES_COLUMN = re.compile(r"UPDATE `.+` SET (?P<column>`[^`]+`) = x?''")
 
 
 def find_pending(
@@ -244,6 +249,8 @@ def complete(database: Database, point: ResumePoint) -> Steps:
 
     The SQL comes from the journal entry, so ``point`` must have a valid signature.
     """
+    sparing = [_spare_new_values(sql) for sql in point.progress.statements]
+    point.progress = replace(point.progress, statements=sparing)
     statements = [Statement(sql) for sql in point.progress.remaining]
     # The journal entry doesn't record whether long locks are allowed, so use the
     # allow_long_locks attribute in the migration's file.
@@ -271,3 +278,15 @@ def complete(database: Database, point: ResumePoint) -> Steps:
     # A preview doesn't run the step, so mark its statements as done here in order to
     # plan the rest of the migration.
     point.progress = replace(point.progress, done=len(point.progress.statements))
+
+
+def _spare_new_values(sql: str) -> str:
+    """Limit an UPDATE that empties a new column to the rows where it's still NULL.
+
+    The application may have written to the column since the interruption. If the column
+    is NOT NULL, the server has already given the other rows an empty value. Any other
+    statement is returned unchanged.
+    """
+    if update := _EMPTIES_COLUMN.fullmatch(sql):
+        return f"{sql} WHERE {update['column']} IS NULL"
+    return sql

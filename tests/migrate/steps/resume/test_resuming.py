@@ -23,10 +23,13 @@ from django.db import connection, migrations
 from django.db.migrations.operations.base import Operation
 from django.db.models import (
     BigAutoField,
+    BinaryField,
     CheckConstraint,
     F,
+    Field,
     Index,
     Q,
+    TextField,
     UniqueConstraint,
     UUIDField,
 )
@@ -308,6 +311,31 @@ def test_nulls_that_were_written_meanwhile_are_filled(books: Books) -> None:
     migrate()
 
     assert_same_as_django_with_no_saved_progress(books)
+
+
+@pytest.mark.parametrize(
+    ("field", "expected"),
+    [
+        (TextField(default=""), ["", "written"]),
+        (TextField(default="", null=True), ["", "written"]),
+        (BinaryField(default=b"", null=True), [b"", b"written"]),
+    ],
+    ids=["required", "nullable", "binary"],
+)
+@pytest.mark.parametrize("options", [[], ["--resume-at", "shop.0002_step:1.2"]])
+def test_values_that_were_written_to_a_new_column_meanwhile_are_kept(
+    books: Books, field: Field, expected: list[object], options: list[str]
+) -> None:
+    """After adding the column, Django sets it to the empty default in every row."""
+    books.deploy("'a'", "'b'")
+    books.add(migrations.AddField("Book", "notes", field))
+    with before("UPDATE `shop_book` SET `notes`", cancel):
+        run("migrate", status=1)
+
+    execute("UPDATE shop_book SET notes = 'written' WHERE title = 'b'")
+    migrate(*options)
+
+    assert column("notes") == expected
 
 
 def test_migration_that_reverses_its_own_changes_does_not_start_over(
