@@ -49,7 +49,7 @@ from syzygy.database.backends.statements import Statement
 from tests.support.books import Books, rename_by_conversion
 from tests.support.commands import migrate, roll_out
 from tests.support.diagnostics import refused_with
-from tests.support.fields import char
+from tests.support.fields import char, refer
 from tests.support.interference import before, cancel, client
 from tests.support.logins import as_user
 from tests.support.marks import (
@@ -1109,6 +1109,63 @@ def test_column_with_a_fulltext_index_becomes_text(books: Books) -> None:
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET code = repeat('x', 99)")
     execute("UPDATE shop_book SET code = 'x'")
+    migrate()
+
+    books.assert_same_as_django()
+
+
+@both_pipelines
+@pytest.mark.parametrize("kept", [set(), {("sequel", "id")}], ids=["all", "some"])
+def test_unique_sets_that_start_with_the_same_foreign_key_are_removed_together(
+    books: Books, first_step: list[str], kept: set[tuple[str, ...]]
+) -> None:
+    """Django gives the key its own index before dropping the last one it can use."""
+    books.deploy(
+        sequel=refer("shop.Book", null=True),
+        pages=IntegerField(),
+        options={"unique_together": {("sequel", "title"), ("sequel", "pages"), *kept}},
+    )
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.AlterUniqueTogether("Book", kept))
+
+    migrate_as_planned(*first_step)
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_postponed_unique_sets_that_start_with_the_same_foreign_key_are_removed(
+    books: Books,
+) -> None:
+    books.deploy(
+        sequel=refer("shop.Book", null=True),
+        pages=IntegerField(),
+        options={"unique_together": {("sequel", "title"), ("sequel", "pages")}},
+    )
+    books.insert(title="Emma", pages=474)
+    books.add(
+        migrations.AlterUniqueTogether("Book", set()),
+        migrations.RemoveField("Book", "pages"),
+        stage=Stage.POST_DEPLOY,
+    )
+
+    roll_out()
+
+    books.assert_same_as_django()
+
+
+def test_index_sets_that_start_with_the_same_foreign_key_are_removed_together(
+    books: Books,
+) -> None:
+    books.deploy(sequel=refer("shop.Book", null=True), pages=IntegerField())
+    books.insert(title="Emma", pages=474)
+    books.add(
+        migrations.AlterIndexTogether(
+            "Book", {("sequel", "title"), ("sequel", "pages")}
+        )
+    )
+    books.add(migrations.AlterIndexTogether("Book", set()))
+
     migrate()
 
     books.assert_same_as_django()
