@@ -19,6 +19,7 @@ from tests.support.fields import refer
 from tests.support.interference import before, client
 from tests.support.logins import as_role
 from tests.support.marks import only_postgresql, only_servers
+from tests.support.sources import write
 from tests.support.sql import applied, column, execute
 
 pytestmark = only_servers
@@ -315,3 +316,27 @@ def test_transaction_of_the_code_does_not_wait_while_it_blocks(books: Books) -> 
     migrate()
 
     assert column("extra") == [None]
+
+
+INSERT_TITLES = """
+class InsertTitles(migrations.operations.base.Operation):
+    def __init__(self, titles):
+        self.titles = titles
+
+    def state_forwards(self, app_label, state):
+        pass
+
+    def database_forwards(self, app_label, editor, from_state, to_state):
+        for title in self.titles:
+            editor.execute("INSERT INTO shop_book (title) VALUES (%s)", [title])
+"""
+
+
+@pytest.mark.parametrize("argument", ["iter(['a', 'b'])", "titles=iter(['a', 'b'])"])
+def test_custom_operation_gets_its_iterator_unread(books: Books, argument: str) -> None:
+    books.deploy()
+    write(books, 2, f"InsertTitles({argument})", head=INSERT_TITLES)
+
+    migrate()
+
+    assert column("title") == ["a", "b"]

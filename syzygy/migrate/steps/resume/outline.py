@@ -240,6 +240,11 @@ def _serialize(operation: Operation) -> str:
         arguments = Operation.deconstruct(operation)
     else:
         arguments = operation.deconstruct()
+    _, args, kwargs = arguments
+    if any(isinstance(value, Iterator) for value in [*args, *kwargs.values()]):
+        # Serializing an iterator would use it up before the operation gets to read it.
+        # Treat it like an argument that can't be serialized, as below.
+        return uuid4().hex
     try:
         text, _ = MigrationWriter.serialize(arguments)
     except ValueError:
