@@ -25,6 +25,8 @@ class Checkout:
     folder: Path
     design: Design
     database: Database
+    # Whether Django's makemigrations writes the files, rather than Syzygy's.
+    is_plain: bool = False
 
     @classmethod
     def start(cls, folder: Path, database: Database) -> "Checkout":
@@ -137,6 +139,7 @@ class Checkout:
             self.folder,
             self.database,
             ["makemigrations", *APPS, "--noinput", *options],
+            is_plain=self.is_plain,
             confirms_renames=isinstance(change, changes.RenameKeepingColumn),
         )
         report = run_command(command)

@@ -63,6 +63,16 @@ class Reference:
             raise Stop(Outcome.IMPOSSIBLE, f"Django hasn't altered {overlooked}")
         return rejected_keys
 
+    def can_migrate(self, *projects: Checkout) -> bool:
+        """Return whether plain Django can apply these releases to a new database."""
+        self.database.reset()
+        try:
+            for project in projects:
+                self.migrate(project)
+        except Stop:
+            return False
+        return True
+
     def _run_migrate(self, project: Checkout) -> Report:
         report = run_command(
             Command(project.folder, self.database, ["migrate"], is_plain=True)

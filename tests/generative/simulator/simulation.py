@@ -125,8 +125,8 @@ class Simulation:
         return Result(Outcome.OK, "", self.rollouts, self.refusals)
 
     def _install_first_release(self) -> None:
-        project = Checkout.start(self.folder / "release_0", self.database)
-        self.latest = self.deployed = self._build(project, [self.history.first_release])
+        empty = Checkout.start(self.folder / "empty", self.database)
+        self.latest = self.deployed = self._build(empty, [self.history.first_release])
         self._migrate()
         if self.history.has_partitions:
             partition_tables(self.database)
@@ -136,13 +136,47 @@ class Simulation:
         self._start("old", self.deployed)
         self.traffic.keys += [next(self.traffic.numbers), next(self.traffic.numbers)]
 
-    def _build(self, project: Checkout, pull_requests: list[PullRequest]) -> Build:
+    def _build(self, previous: Checkout, pull_requests: list[PullRequest]) -> Build:
         """Merge pull requests, and let plain Django apply their migrations."""
+        project = previous.copy_to(self.folder / f"release_{self.rollouts}")
+        merged = []
         for pull_request in pull_requests:
+            files = project.get_migration_files()
             project.merge(pull_request)
+            if project.get_migration_files() != files:
+                merged.append(pull_request)
             self.traffic.note_exemptions(project.design)
-        self.traffic.keys += self.reference.migrate(project)
+        try:
+            self.traffic.keys += self.reference.migrate(project)
+        except Stop as stop:
+            if self._only_djangos_files_work(previous, project, merged):
+                message = f"Django can apply its own files, but not Syzygy's: {stop}"
+                raise Stop(Outcome.COMMAND, message) from stop
+            raise
         return Build(project, self.reference.database.read_schema())
+
+    def _only_djangos_files_work(
+        self, previous: Checkout, project: Checkout, merged: list[PullRequest]
+    ) -> bool:
+        """Return whether Syzygy's makemigrations is why a release can't be applied.
+
+        Both sets of files are tried on empty tables, to give them the same chance.
+        """
+        if self.reference.can_migrate(previous, project):
+            return False
+        plain_project = replace(
+            previous.copy_to(self.folder / "written_by_django"),
+            database=self.reference.database,
+            is_plain=True,
+        )
+        plain_project.database.reset()
+        try:
+            for pull_request in merged:
+                plain_project.merge(pull_request)
+        except Stop:
+            return False
+        has_same_models = plain_project.design.models == project.design.models
+        return has_same_models and self.reference.can_migrate(previous, plain_project)
 
     def _roll_out(self, rollout: Rollout) -> None:
         logger.info("=== Rollout %s: %s", self.rollouts, rollout.pipeline)
@@ -150,8 +184,8 @@ class Simulation:
             self._add_resting_rows()
             self.designs = [self.latest.project.design]
             self.accepted_gaps.clear()
-        project = self.latest.project.copy_to(self.folder / f"release_{self.rollouts}")
-        self.latest = self._build(project, rollout.pull_requests)
+        self.latest = self._build(self.latest.project, rollout.pull_requests)
+        project = self.latest.project
         self.designs.append(project.design)
         self.traffic.restrictions = find_shared_restrictions(self.designs)
         self.accepted_gaps.update(_find_accepted_gaps(rollout, project.design))

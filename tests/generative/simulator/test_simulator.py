@@ -6,6 +6,7 @@ README.rst explains how to read a failure.
 import json
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -97,6 +98,28 @@ def test_fixed_faults_stay_fixed(tmp_path: Path, vendor: str) -> None:
     histories.write_text("\n".join(own_lines))
 
     assert_simulator_finds_no_fault("--replay", str(histories))
+
+
+@pytest.mark.slow
+def test_files_that_only_syzygy_gets_wrong_are_a_fault() -> None:
+    """If Django's own files work, a history isn't excused as impossible."""
+    sabotaged_simulator = textwrap.dedent("""
+        from django.db.migrations import RunSQL
+        from syzygy.autodetector import MigrationAutodetector
+        from tests.generative.simulator.cli import main
+
+        def add_bad_sql(self, migrations, state):
+            migrations["shop"][-1].operations.append(RunSQL("SELECT * FROM missing"))
+            return migrations
+
+        MigrationAutodetector.revise_migrations = add_bad_sql
+        main()
+    """)
+    command = [sys.executable, "-c", sabotaged_simulator, "--seeds", "1"]
+
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+
+    assert "COMMAND: Django can apply its own files, but not Syzygy's" in output
 
 
 def test_fixed_seeds_have_every_type_of_change() -> None:
