@@ -14,7 +14,7 @@ import re
 import signal
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -99,11 +99,13 @@ class Command:
     folder: Path
     database: Database
     arguments: list[str]
+    # The project's own apps.
+    app_labels: Sequence[str] = tuple(APPS)
     # Whether Syzygy is left out of INSTALLED_APPS.
     is_plain: bool = False
     # The PostgreSQL role that the connection assumes.
     role: str | None = None
-    # The answer to "Was this field renamed?".
+    # The answer to "Was this field renamed?", and to the same question about a model.
     confirms_renames: bool = False
     # The number of the writing statement before which the process is killed.
     kill_at: int | None = None
@@ -207,12 +209,17 @@ def _execute(command: Command, pipe: Connection) -> Report:
                 importlib.invalidate_caches()
                 MigrationLoader(None).project_state().apps.get_models()
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the report has the error.
-        status = classify(error)
-        if status is not Status.DECLINED:
-            traceback.print_exc(file=output)
-        message = " ".join(f"{type(error).__name__}: {error}".split())
-        return Report(status, message, output.getvalue())
+        return report_error(error, output)
     return Report(Status.SUCCEEDED, output=output.getvalue())
+
+
+def report_error(error: BaseException, output: io.StringIO) -> Report:
+    """Return the report for a command that has raised an exception."""
+    status = classify(error)
+    if status is not Status.DECLINED:
+        traceback.print_exception(error, file=output)
+    message = " ".join(f"{type(error).__name__}: {error}".split())
+    return Report(status, message, output.getvalue())
 
 
 def classify(error: BaseException) -> Status:
@@ -249,7 +256,7 @@ def _set_up_project(command: Command) -> None:
         killer = _make_killer(command.kill_at, command.folder)
         connection.execute_wrappers.append(killer)
     if command.is_plain:
-        override_settings(INSTALLED_APPS=APPS).enable()
+        override_settings(INSTALLED_APPS=command.app_labels).enable()
         mock.patch.multiple(
             "syzygy.operations",
             Backfill=plain_operations.Backfill,
@@ -258,11 +265,11 @@ def _set_up_project(command: Command) -> None:
             RenameModel=plain_operations.RenameModel,
         ).start()
     else:
-        override_settings(INSTALLED_APPS=["syzygy", *APPS]).enable()
+        override_settings(INSTALLED_APPS=["syzygy", *command.app_labels]).enable()
     mock.patch.multiple(
         MigrationQuestioner,
         ask_rename=lambda *question: command.confirms_renames,
-        ask_rename_model=lambda *question: False,
+        ask_rename_model=lambda *question: command.confirms_renames,
     ).start()
 
 

@@ -1,0 +1,5 @@
+import sys
+
+from tests.generative.projects.cli import main
+
+sys.exit(main())
