@@ -42,3 +42,25 @@ class UppercasedField(TextField):
             sql, params = compiler.compile(value)
             return f"UPPER({sql})", params
         return "UPPER(%s)", [value]
+
+
+class CommaSeparatedField(TextField):
+    """A custom field that holds a list, and stores it as text."""
+
+    def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
+        return None if value is None else value.split(",")
+
+    def get_prep_value(self, value: Any) -> Any:
+        return None if value is None else ",".join(value)
+
+
+class Vector(tuple[str, ...]):
+    """Like a NumPy array, this can't be compared to give a single true or false."""
+
+    __slots__ = ()
+    __hash__ = tuple.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        raise ValueError("The truth value of an array is ambiguous.")
+
+    __ne__ = __eq__
