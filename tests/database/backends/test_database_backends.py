@@ -317,6 +317,60 @@ def test_rehearsal_has_values_for_each_geometry(large_site: BackendSite) -> None
     assert "Not " not in output
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("large_site", ["postgis"], indirect=True)
+def test_backfill_stores_each_shape_as_save_does(large_site: BackendSite) -> None:
+    """Book 1 gets its values from save(), 2 from a function, and 3 from a constant.
+
+    The shapes are in another coordinate system than the fields, so they're transformed.
+    """
+    shapes = {
+        "PointField": "POINT(1000 2000)",
+        "LineStringField": "LINESTRING(0 0, 1000 2000)",
+        "PolygonField": "POLYGON((0 0, 0 1000, 1000 0, 0 0))",
+        "MultiPointField": "MULTIPOINT(1000 2000)",
+        "MultiLineStringField": "MULTILINESTRING((0 0, 1000 2000))",
+        "MultiPolygonField": "MULTIPOLYGON(((0 0, 0 1000, 1000 0, 0 0)))",
+        "GeometryField": "POINT(1000 2000)",
+        "GeometryCollectionField": "GEOMETRYCOLLECTION(POINT(1000 2000))",
+    }
+    imports = """
+from django.contrib.gis.db import models as gis
+from django.contrib.gis.geos import GEOSGeometry
+from syzygy.operations import Backfill
+
+def save(name, value):
+    def code(apps, editor):
+        book = apps.get_model("shop", "Book").objects.get(pk=1)
+        setattr(book, name, value)
+        book.save()
+    return migrations.RunPython(code)
+"""
+    large_site.engine = replace(large_site.engine, imports=imports)
+    execute("DELETE FROM shop_book WHERE id > 3")
+    additions, writes = [], []
+    for kind, shape in shapes.items():
+        field = f'"Book", "{kind.lower()}"'
+        value = f'GEOSGeometry("{shape}", srid=3857)'
+        additions.append(f"migrations.AddField({field}, gis.{kind}(null=True))")
+        writes += [
+            f'save("{kind.lower()}", {value})',
+            f"Backfill({field}, from_row=lambda book: {value}, where=models.Q(pk=2))",
+            f"Backfill({field}, {value}, where=models.Q(pk=3))",
+        ]
+    large_site.add(*additions)
+    large_site.add(*writes)
+    with large_site.project.path("shop", "0003_step").open("a") as file:
+        file.write("    atomic = False\n")
+
+    large_site.migrate()
+
+    for kind in shapes:
+        saved, *backfilled = column(kind)
+        assert saved is not None
+        assert backfilled == [saved, saved], kind
+
+
 def test_wait_sees_the_old_release(large_site: BackendSite) -> None:
     """The old release keeps reading the column, so --wait gives up on dropping it."""
     execute("CREATE EXTENSION pg_stat_statements")
