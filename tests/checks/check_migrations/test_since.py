@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import shutil
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from django.db import migrations
 from django.db.models import IntegerField
-from pytest_django.fixtures import Settings
 
 from syzygy import Stage
 from syzygy.rehearsal.releases import find_deployed
@@ -33,23 +31,6 @@ def repository(project: Project, monkeypatch: pytest.MonkeyPatch) -> Project:
     git("init", "--initial-branch=main")
     commit()
     return project
-
-
-@pytest.fixture
-def move_migrations(repository: Project, settings: Settings) -> Iterator[Move]:
-    """Return a function that moves the migrations of "shop" to a folder in "web"."""
-
-    def move(folder: str) -> None:
-        Path(folder).parent.mkdir(parents=True, exist_ok=True)
-        Path(repository.packages["shop"]).rename(folder)
-        repository.packages["shop"] = folder
-        module = folder.replace("/", ".")
-        settings.MIGRATION_MODULES = {**repository.packages, "shop": module}
-
-    yield move
-    for name in list(sys.modules):
-        if name.partition(".")[0] == "web":
-            del sys.modules[name]
 
 
 @pytest.mark.parametrize(
