@@ -449,3 +449,16 @@ def test_backend_with_its_own_online_ddl_opts_out(
 
     site.migrate("--database", "other", "--skip-checks", settings="without_syzygy")
     assert schema() == schema("other")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("large_site", ["postgis"], indirect=True)
+def test_rehearsal_gets_the_extension_of_the_backend(large_site: BackendSite) -> None:
+    """No migration creates the extension, because the PostGIS backend does that."""
+    large_site.add('migrations.AddField("Book", "place", PointField(null=True))')
+    large_site.migrate()
+    large_site.add('migrations.AddField("Book", "shelf", PointField(null=True))')
+
+    result = large_site.project.run("rehearse", "--settings", "with_syzygy")
+
+    assert result.stdout.endswith("No problems found.\n"), result.stderr
