@@ -347,3 +347,51 @@ def test_none_as_a_default_gives_the_old_release_no_value(
     books.add(operation, stage=Stage.PRE_DEPLOY)
 
     assert find_diagnostics(run("rehearse", status=1), "error")
+
+
+@pytest.mark.parametrize(
+    "relation",
+    [
+        create_model_with("Shelf", models.ManyToManyField("shop.Book")),
+        create_model_with("Cover", models.OneToOneField("shop.Book", models.CASCADE)),
+        migrations.CreateModel(
+            "Novel",
+            [
+                (
+                    "book_ptr",
+                    models.OneToOneField(
+                        "shop.Book", models.CASCADE, parent_link=True, primary_key=True
+                    ),
+                )
+            ],
+            bases=("shop.book",),
+        ),
+    ],
+    ids=["many-to-many", "one-to-one", "child"],
+)
+def test_rows_inserted_for_a_relation_satisfy_a_new_constraint(
+    books: Books, relation: migrations.CreateModel
+) -> None:
+    """Each row of the other table needs its own book, which can't keep the default."""
+    books.deploy(pages=models.IntegerField(default=0))
+    books.add(relation)
+    migrate()
+    has_pages = models.CheckConstraint(condition=models.Q(pages__gt=0), name="pages")
+    books.add(migrations.AddConstraint("Book", has_pages))
+
+    assert "No problems found.\n" in run("rehearse")
+
+
+def test_new_constraint_that_rejects_the_old_release_is_found_despite_a_relation(
+    books: Books,
+) -> None:
+    """The old release still inserts books with the default of 0 pages."""
+    books.deploy(pages=models.IntegerField(default=0))
+    books.add(create_model_with("Shelf", models.ManyToManyField("shop.Book")))
+    migrate()
+    has_pages = models.CheckConstraint(condition=models.Q(pages__gt=0), name="pages")
+    books.add(migrations.AddConstraint("Book", has_pages), stage=Stage.PRE_DEPLOY)
+
+    report = run("rehearse", status=1)
+
+    assert "the old release fails to run INSERT on shop.Book." in report
