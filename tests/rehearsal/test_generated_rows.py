@@ -395,3 +395,17 @@ def test_new_constraint_that_rejects_the_old_release_is_found_despite_a_relation
     report = run("rehearse", status=1)
 
     assert "the old release fails to run INSERT on shop.Book." in report
+
+
+@pytest.mark.parametrize("key_class", [models.ForeignKey, models.OneToOneField])
+def test_key_to_an_unmanaged_model_does_not_need_its_table(
+    books: Books, key_class: Any
+) -> None:
+    """No migration creates the table for ``Legacy``."""
+    books.deploy()
+    legacy = create_model_with("Legacy", models.IntegerField())
+    legacy.options = {"managed": False}
+    key = key_class("shop.Legacy", models.DO_NOTHING, null=True, db_constraint=False)
+    books.add(legacy, migrations.AddField("Book", "legacy", key))
+
+    assert "No problems found.\n" in run("rehearse")
