@@ -12,8 +12,10 @@ from django.apps import AppConfig
 from django.core import mail
 from django.core.files.storage import storages
 from django.db import migrations, models
+from django.db.models.functions import Cast
 
 from syzygy import Stage
+from syzygy.operations import ConvertFields
 from syzygy.rehearsal import values
 from tests.support.books import Books
 from tests.support.commands import migrate, run
@@ -408,4 +410,30 @@ def test_key_to_an_unmanaged_model_does_not_need_its_table(
     key = key_class("shop.Legacy", models.DO_NOTHING, null=True, db_constraint=False)
     books.add(legacy, migrations.AddField("Book", "legacy", key))
 
+    assert "No problems found.\n" in run("rehearse")
+
+
+def test_conversion_that_only_loses_generated_values_passes_with_registered_ones(
+    books: Books,
+) -> None:
+    """Real rows only have 0 or 1 in "flag", but the generated numbers are larger."""
+    books.deploy(flag=models.IntegerField(default=0))
+    is_set = models.Case(models.When(flag=0, then=False), default=True)
+    books.add(
+        migrations.AddField("Book", "is_lent", models.BooleanField(default=False)),
+        ConvertFields(
+            "Book",
+            forwards={"is_lent": is_set},
+            backwards={"flag": Cast("is_lent", models.IntegerField())},
+        ),
+        migrations.RemoveField("Book", "flag"),
+    )
+
+    report = run("rehearse", status=1)
+
+    assert find_diagnostics(report, "error", "lossy-conversion")
+    assert "use register_values()" in report
+
+    books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
+    values.register_values("shop.Book.flag")(lambda field, number: number % 2)
     assert "No problems found.\n" in run("rehearse")
