@@ -21,6 +21,7 @@ from tests.support.books import Books
 from tests.support.commands import migrate, run
 from tests.support.diagnostics import find_diagnostics, read_warnings
 from tests.support.fields import char
+from tests.support.marks import only_servers
 from tests.support.sources import write
 
 TASKS = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
@@ -436,4 +437,19 @@ def test_conversion_that_only_loses_generated_values_passes_with_registered_ones
 
     books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
     values.register_values("shop.Book.flag")(lambda field, number: number % 2)
+    assert "No problems found.\n" in run("rehearse")
+
+
+@only_servers
+def test_schema_change_that_fails_on_generated_rows_passes_with_registered_ones(
+    books: Books,
+) -> None:
+    """Real language codes have two letters, but the generated text is longer."""
+    books.deploy(language=char(9))
+    books.add(migrations.AlterField("Book", "language", char(2)))
+
+    assert "use register_values()" in run("rehearse", status=1)
+
+    books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
+    values.register_values("shop.Book.language")(lambda field, number: "en")
     assert "No problems found.\n" in run("rehearse")
