@@ -453,3 +453,25 @@ def test_schema_change_that_fails_on_generated_rows_passes_with_registered_ones(
     books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
     values.register_values("shop.Book.language")(lambda field, number: "en")
     assert "No problems found.\n" in run("rehearse")
+
+
+class ColorField(models.CharField):
+    """A field that only saves values such as "#123456"."""
+
+    def get_prep_value(self, value: Any) -> Any:
+        if value and not value.startswith("#"):
+            raise ValueError("That isn't a color.")
+        return value
+
+
+def test_new_field_that_rejects_generated_values_passes_with_registered_ones(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.add(migrations.AddField("Book", "color", ColorField(max_length=7, null=True)))
+
+    assert "use register_values()" in run("rehearse", status=1)
+
+    books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
+    values.register_values(ColorField)(lambda field, number: f"#{number:06}")
+    assert "No problems found.\n" in run("rehearse")
