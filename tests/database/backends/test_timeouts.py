@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from django.db import connection, migrations, transaction
-from django.db.models import CASCADE, BigAutoField, ForeignKey, IntegerField
+from django.db.models import CASCADE, BigAutoField, ForeignKey, Index, IntegerField
 from django.test.utils import CaptureQueriesContext
 
 from syzygy.database.backends.timeouts import LockNotGranted
@@ -181,3 +181,32 @@ def test_first_migration_has_a_timeout_if_the_database_has_tables(
         pytest.raises(LockNotGranted),
     ):
         migrate()
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        migrations.RemoveIndex("Book", "by_title"),
+        migrations.RunSQL("ALTER TABLE shop_book ADD COLUMN n integer"),
+        migrations.AddField("Book", "n", IntegerField(null=True)),
+    ],
+    ids=["index", "unquoted", "quoted"],
+)
+def test_blocking_session_is_named_however_the_statement_names_its_table(
+    books: Books, operation: Any
+) -> None:
+    """The reader commits once ``migrate`` requests the lock that cancels autovacuum."""
+    books.deploy(options={"indexes": [Index(fields=["title"], name="by_title")]})
+    books.add(operation)
+    books.monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 20)
+
+    with (
+        client("BEGIN", "SELECT * FROM shop_book") as reader,
+        before(
+            "LOCK TABLE shop_book IN SHARE UPDATE EXCLUSIVE MODE",
+            lambda: reader.execute("COMMIT"),
+        ),
+    ):
+        output = migrate()
+
+    assert "has been using shop_book" in output

@@ -40,6 +40,7 @@ from syzygy.utils.output import format_names
 
 _REFERENCED_TABLE = rf"\bREFERENCES ({QUALIFIED_NAME})"
 _RETYPED_COLUMN = rf"\bALTER (?:COLUMN )?({NAME}) (?:SET DATA )?TYPE\b"
+_DROPPED_INDEX = rf"^DROP INDEX (?:IF EXISTS )?({QUALIFIED_NAME})"
 # Resolve the name of a table or index, as written in SQL, to the table's name. The
 # input may be schema-qualified or contain unquoted capital letters.
 _RESOLVE_TABLE = """
@@ -177,6 +178,14 @@ def find_named_tables(backend: Backend, script: SQL) -> set[str]:
     for statement in statements_by_target.values():
         tables.add(_resolve_table(backend, statement).table)
     return tables - {""}
+
+
+def find_tables_of_dropped_indexes(backend: Backend, sql: str) -> set[str]:
+    """Return the tables that DROP INDEX locks, since the SQL doesn't name them."""
+    tables = set()
+    for index in find_captures(sql, _DROPPED_INDEX, "postgresql"):
+        tables.update(backend.query_values(_RESOLVE_TABLE, index))
+    return tables
 
 
 def _resolve_table(backend: Backend, statement: Statement) -> Statement:

@@ -9,9 +9,6 @@ from django.db import DatabaseError, transaction
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import Backend, Blocker, Locks
 from syzygy.database.backends.postgresql import advisory_locks, locks
-from syzygy.database.backends.postgresql.foreign_keys import (
-    find_targets_of_dropped_keys,
-)
 
 # Find the oldest transaction that holds a lock on any table named in a statement.
 # Return a description of the transaction, and the table. If the current role isn't
@@ -158,8 +155,10 @@ class PostgreSQLLocks(Locks):
 
     def find_blocker(self, statement: str) -> Blocker | None:
         with transaction.atomic(self.connection.alias):
-            targets = find_targets_of_dropped_keys(self.backend, statement)
-            names = " ".join([statement, *map(self.quote, targets)])
+            # The query looks for quoted names, which handwritten SQL often lacks.
+            tables = locks.find_named_tables(self.backend, statement)
+            tables |= locks.find_tables_of_dropped_indexes(self.backend, statement)
+            names = " ".join([statement, *map(self.quote, tables)])
             rows = self.backend.query_rows(_FIND_BLOCKER, names)
         if not rows:
             return None
