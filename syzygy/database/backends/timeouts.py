@@ -272,30 +272,30 @@ class LockTimeouts:
     def timeout(self) -> float:
         """The lock timeout for ``statement`` in seconds, or 0 for no limit."""
         if self.exempt_tables:
-            statements = parse(str(self.statement), self.connection.vendor)
+            statements = parse(self.statement, self.connection.vendor)
             tables = {unquote(parsed.table) for parsed in statements if parsed.table}
             if tables and tables <= self.exempt_tables:
                 return 0
         return self._timeout
 
-    def __call__(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
+    def __call__(self, execute: Callable[..., T], query: object, *args: Any) -> T:
         """Run a statement, applying a lock timeout and retries where appropriate."""
         connection = self.connection
+        run: Callable[[], T] = partial(execute, query, *args)
+        sql = _get_text(query, connection)
         in_transaction = connection.in_atomic_block or self.own_transactions.is_open
-        control = get_control(
-            str(sql), connection.vendor, in_transaction=in_transaction
-        )
+        control = get_control(sql, connection.vendor, in_transaction=in_transaction)
         handling = self.choose_handling(sql, control)
         if handling is Handling.AS_WRITTEN:
-            return self._run_as_written(control, execute, sql, *args)
+            return self._run_as_written(run, sql, control, context=args[-1])
         if handling is Handling.UNCHANGED:
-            return execute(sql, *args)
+            return run()
         if handling is Handling.UNDER_SET_TIMEOUT:
             self.statement = sql
             with self._reporting_delay(sql):
-                return execute(sql, *args)
+                return run()
 
-        run = self._watch(partial(execute, sql, *args), sql)
+        run = self._watch(run, sql)
         if handling is Handling.WITHOUT_TIMEOUT:
             return run()
         self.statement = sql
@@ -334,7 +334,7 @@ class LockTimeouts:
         """
         if self._must_run_as_written(control):
             return Handling.AS_WRITTEN
-        if self.is_database_new or not locks_table(str(sql), self.connection.vendor):
+        if self.is_database_new or not locks_table(sql, self.connection.vendor):
             return Handling.UNCHANGED
         if self._is_transaction_limited:
             return Handling.UNDER_SET_TIMEOUT
@@ -369,10 +369,10 @@ class LockTimeouts:
 
     def _run_as_written(
         self,
-        control: TransactionControl,
-        execute: Callable[..., T],
+        run: Callable[[], T],
         sql: str,
-        *args: Any,
+        control: TransactionControl,
+        context: dict[str, Any],
     ) -> T:
         """Run SQL without wrapping it in a transaction, as the user manages their own.
 
@@ -381,8 +381,7 @@ class LockTimeouts:
         """
         connection = self.connection
         may_time_out = not connection.in_atomic_block or self._handles_timeout(sql)
-        has_timeout = may_time_out and locks_shared_table(str(sql), connection.vendor)
-        run = partial(execute, sql, *args)
+        has_timeout = may_time_out and locks_shared_table(sql, connection.vendor)
         if has_timeout:
             self.statement = sql
             if self.locks.timeout_keeps_transaction and not control.commits_midway:
@@ -393,7 +392,7 @@ class LockTimeouts:
                 self._note_commit()
             with self._reporting_delay(sql) if has_timeout else nullcontext():
                 result = self.own_transactions.track(
-                    run, control, context=args[-1], has_timeout=has_timeout
+                    run, control, context, has_timeout=has_timeout
                 )
             if control.ends_transaction:
                 self._note_commit()
@@ -430,7 +429,7 @@ class LockTimeouts:
         """Return whether the current transaction could recover if ``sql`` timed out."""
         if self._is_retrying:
             return True
-        if not self.locks.can_retry_in_transaction(str(sql)):
+        if not self.locks.can_retry_in_transaction(sql):
             return False
         if self._is_in_callers_transaction or not self._migrations:
             return False
@@ -492,7 +491,7 @@ class LockTimeouts:
         if not self.reports_delays:
             yield
             return
-        one_line = " ".join(str(sql).split())
+        one_line = " ".join(sql.split())
         excerpt = one_line[:150]
         message = f"This statement is slow and may block other queries: {excerpt}"
         # The timer's thread needs this thread's context variables for its output.
@@ -674,6 +673,18 @@ class LockTimeouts:
             reason = errors.get_reason(error)
             return Blocker(f"Couldn't tell which session holds the lock: {reason}")
         return replace(blocker, description=" ".join(blocker.description.split()))
+
+
+def _get_text(query: object, connection: BaseDatabaseWrapper) -> str:
+    """Return the text of a query that was passed to ``cursor.execute()``.
+
+    The drivers also accept bytes, and psycopg accepts objects from its ``sql`` module.
+    """
+    if isinstance(query, bytes):
+        return query.decode(errors="replace")
+    if hasattr(query, "as_string"):
+        return str(query.as_string(connection.connection))
+    return str(query)
 
 
 def _describe_stop(migration: RunningMigration) -> str:

@@ -210,3 +210,55 @@ def test_blocking_session_is_named_however_the_statement_names_its_table(
         output = migrate()
 
     assert "has been using shop_book" in output
+
+
+def run_composed_sql(statement: str, editor: Any) -> None:
+    """Run a statement as a psycopg object, with the table's name in place of "{}"."""
+    from django.db.backends.postgresql.psycopg_any import sql
+
+    with editor.connection.cursor() as cursor:
+        cursor.execute(sql.SQL(statement).format(sql.Identifier("shop_book")))
+
+
+def store_timeout_with_composed_sql(apps: Any, editor: Any) -> None:
+    run_composed_sql("UPDATE {} SET title = current_setting('lock_timeout')", editor)
+
+
+def store_timeout_with_bytes(apps: Any, editor: Any) -> None:
+    with editor.connection.cursor() as cursor:
+        cursor.execute(b"UPDATE shop_book SET title = current_setting('lock_timeout')")
+
+
+@pytest.mark.parametrize(
+    "code", [store_timeout_with_composed_sql, store_timeout_with_bytes]
+)
+def test_update_that_is_not_a_string_gets_no_lock_timeout(
+    books: Books, code: Any
+) -> None:
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.RunPython(code))
+
+    migrate()
+
+    assert query("SELECT title FROM shop_book") == [("0",)]
+
+
+def add_column_with_composed_sql(apps: Any, editor: Any) -> None:
+    run_composed_sql("ALTER TABLE {} ADD COLUMN n integer", editor)
+
+
+def test_composed_ddl_is_retried_after_a_lock_timeout(books: Books) -> None:
+    """The reader blocks the first attempt, and commits before the second."""
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.RunPython(add_column_with_composed_sql), atomic=False)
+
+    with (
+        client("BEGIN", "SELECT * FROM shop_book") as reader,
+        before("LOCK TABLE shop_book", lambda: reader.execute("COMMIT")),
+    ):
+        output = migrate()
+
+    assert "has been using shop_book" in output
+    assert query("SELECT n FROM shop_book") == [(None,)]
