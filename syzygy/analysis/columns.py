@@ -35,13 +35,13 @@ def describe_names(names: Iterable[ColumnOrTable]) -> str:
 
 
 def find_columns(
-    state: ProjectState, keys: Iterable[ModelKey]
+    state: ProjectState, keys: Iterable[ModelKey], *, with_unmanaged: bool = False
 ) -> dict[ColumnOrTable, Field]:
     """Map each column of the given models and their join tables to its field."""
     columns = {}
     for model in get_models(state, keys):
         options = model._meta
-        if not options.managed:
+        if not (options.managed or with_unmanaged):
             continue
         for field in options.local_concrete_fields:
             name = ColumnOrTable(options.db_table, str(field.column))
