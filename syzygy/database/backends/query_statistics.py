@@ -49,9 +49,10 @@ _TABLE = re.compile(
 )
 # In these phrases, FROM and UPDATE aren't followed by a table name.
 _BEFORE_NO_TABLE = re.compile(r"\b(EXTRACT ?\( ?\w+ FROM|UPDATE OF)\b", re.IGNORECASE)
-# Matches a column name and its optional table prefix. Names after "::" are skipped
-# because they're types, and names before "(" because they're functions.
-_COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)?(?P<column>\w+)\b(?! ?\()")
+# Matches a column name and its optional table prefix, which may follow a schema. Names
+# after "::" are skipped because they're types, and names before "(" because they're
+# functions.
+_COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)*(?P<column>\w+)\b(?! ?\()")
 _LABEL = re.compile(r" AS (\w+)", re.IGNORECASE)
 _INSERT_WITH_COLUMNS = re.compile(r"INSERT [^(]*\([^()]*\)", re.IGNORECASE)
 _SUBQUERY = re.compile(r".\bSELECT\b", re.IGNORECASE)
