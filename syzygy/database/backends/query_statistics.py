@@ -3,7 +3,8 @@
 This is how ``migrate`` tells whether clients still use a column before dropping it. The
 queries come from pg_stat_statements on PostgreSQL and from the Performance Schema on
 MySQL and MariaDB, so their literals have already been removed. This isn't a full SQL
-parser: it's exact for queries from Django's ORM and makes a good guess for the rest.
+parser: it's meant for queries from Django's ORM and makes a good guess for the rest. If
+several subqueries use the same alias, it's taken to mean the last one's table.
 """
 
 import re
@@ -26,9 +27,11 @@ _QUOTES = re.compile(r"[`\"]")
 _KEYWORDS = re.compile(
     r"""
     (?<![`".])\b(
+        # Include a quoted table name, since a column may have the same name.
+        (FROM|JOIN|^UPDATE)\ [`"]\w+(?=[`"](?!\.))
         # These are keywords only in such a phrase.
-        (AT|WITH|WITHOUT)\ TIME\ ZONE | DOUBLE\ PRECISION | NULLS\ (FIRST|LAST)
-        | EXTRACT\ ?\(\ ?\w+ | INTERVAL\ [?$]\d*(\ \w+)? | OFFSET(?=\ [?$])
+        | (AT|WITH|WITHOUT)\ TIME\ ZONE | DOUBLE\ PRECISION | NULLS\ (FIRST|LAST)
+        | EXTRACT\ ?\(\ ?\w+(\ FROM)? | INTERVAL\ [?$]\d*(\ \w+)? | OFFSET(?=\ [?$])
         | FOR\ (NO\ )?(KEY\ )?(UPDATE|SHARE) | SKIP\ LOCKED | PARTITION\ BY
         | ON\ (CONFLICT|DUPLICATE\ KEY) | (RANGE|ROWS)\ BETWEEN | CURRENT\ ROW
         | (?<=[`"?)\d]\ )(END|SET) | NULL\ END | ^(DELETE|INSERT|UPDATE)
