@@ -121,6 +121,8 @@ def needs_online_ddl(change: TableChange) -> bool:
     new = change.new
     if has_constraint(new) and (change.is_renamed or change.altered_options):
         return True
+    if has_check(new) and not has_check(old):
+        return True
     becomes_required = old.null and not new.null
     return becomes_required or _builds_index(old, new) or rewrites_column(old, new)
 
@@ -185,5 +187,7 @@ def rewrites_column(old: Field, new: Field) -> bool:
         return places != get_size(new, "decimal_places") or not can_store(new, old)
     if get_kind(new) == "text":
         return not can_store(new, old)
-    # Going from PositiveIntegerField to IntegerField, say, only drops a check.
-    return get_internal_type(old) != f"Positive{get_internal_type(new)}"
+    # PositiveIntegerField and IntegerField, say, only differ by a check.
+    old_type = get_internal_type(old).removeprefix("Positive")
+    new_type = get_internal_type(new).removeprefix("Positive")
+    return old_type != new_type or has_check(old) == has_check(new)
