@@ -211,6 +211,7 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
         return None
     try:
         with probe.empty_copy(backend, table, forecast):
+            probe.replay_drops(backend, table, forecast)
             work = probe.measure_work(backend, statement)
     except errors.CannotProbe as error:
         if probe_fallback.keeps_rows(backend, statement, forecast):

@@ -5,12 +5,13 @@ The copy is a temporary table that only exists in a transaction that gets rolled
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import chain
 from typing import NamedTuple
 
 from django.db import DatabaseError, transaction
 
 from syzygy.analysis.sql.locks import Work
-from syzygy.analysis.sql.text import parse
+from syzygy.analysis.sql.text import parse, unquote
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import PREBUILT_PREFIX, PROBE_TABLE, Backend
 from syzygy.database.backends.forecast import Forecast
@@ -99,6 +100,25 @@ def _create_copy(backend: Backend, original: str) -> None:
     for create_index, name, definition in indexes_and_checks:
         if create_index:
             backend.execute(f'{create_index} "{name}" ON {COPY} USING {definition}')
+
+
+def drop_from_copy(backend: Backend, name: str) -> None:
+    """Drop an index or a check from the copy, if it has one with this unquoted name."""
+    backend.execute(f'ALTER TABLE {COPY} DROP CONSTRAINT IF EXISTS "{name}"')
+    backend.execute(f'DROP INDEX IF EXISTS pg_temp."{name}"')
+
+
+def replay_drops(backend: Backend, table: str, forecast: Forecast) -> None:
+    """Drop the indexes and checks that planned statements drop from a table's copy.
+
+    Keep any that another planned statement names, since it may add them back.
+    """
+    planned = chain.from_iterable(forecast.statements.values())
+    others = [statement.sql for statement in planned if not statement.drops_by_name]
+    for statement in forecast.get_statements(table):
+        name = statement.get_placeholder("name")
+        if statement.drops_by_name and not any(name in sql for sql in others):
+            drop_from_copy(backend, unquote(name))
 
 
 def replay(backend: Backend, statement: Statement) -> None:
