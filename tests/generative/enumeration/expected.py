@@ -466,6 +466,13 @@ KNOWN_FAULTS = [
         details=r"(?s).*default for column .f. cannot be cast automatically.*",
     ),
     Expected(
+        reason="A rollback that waits for rows to be fixed adds a field's check twice.",
+        kinds={Kind.ROLLBACK_STOPS},
+        cases=r"\w+/django/positive>bigint",
+        databases="MySQL|MariaDB",
+        details=r"(?is).*Duplicate check constraint name.*",
+    ),
+    Expected(
         reason="MySQL can't keep a temporary default in a column that becomes JSON.",
         kinds={Kind.STOPS},
         cases=r"add/django/\w+>json",
