@@ -43,9 +43,12 @@ class Rejected(NamedTuple):
     stage: Stage
 
 
-def copy_of_price(output_field: models.Field) -> models.Field:
+def copy_of_price(output_field: models.Field, **options: Any) -> models.Field:
     return models.GeneratedField(
-        expression=models.F("price"), output_field=output_field, db_persist=True
+        expression=models.F("price"),
+        output_field=output_field,
+        db_persist=True,
+        **options,
     )
 
 
@@ -120,17 +123,35 @@ each_rejected_file = pytest.mark.parametrize(
         ),
         pytest.param(
             Rejected(
+                [create("Item", price=money(9, 2))],
                 [
-                    create("Item", {"db_table": "shop_item"}),
-                    create("Shelf", items=models.ManyToManyField("shop.Item")),
+                    migrations.AddField(
+                        "Item", "copy", copy_of_price(money(9, 2), null=True)
+                    ),
+                    migrations.AlterField(
+                        "Item",
+                        "copy",
+                        copy_of_price(money(9, 2), null=True, unique=True),
+                    ),
                 ],
-                [
-                    migrations.RemoveField("Shelf", "items"),
-                    migrations.RenameModel("Item", "Thing"),
-                ],
-                Stage.POST_DEPLOY,
+                Stage.PRE_DEPLOY,
             ),
-            id="renamed target of a join table",
+            id="generated field that becomes unique",
+            marks=only_postgresql,
+        ),
+        pytest.param(
+            Rejected(
+                [
+                    create("Item"),
+                    create(
+                        "Shelf",
+                        items=models.ManyToManyField("shop.Item", db_column="items"),
+                    ),
+                ],
+                [migrations.RenameField("Shelf", "items", "things")],
+                Stage.PRE_DEPLOY,
+            ),
+            id="many-to-many field with db_column",
         ),
         pytest.param(
             Rejected(
