@@ -414,6 +414,28 @@ def test_key_to_an_unmanaged_model_does_not_need_its_table(
     assert "No problems found.\n" in run("rehearse")
 
 
+def read_legacy_rows(apps: Any, editor: Any) -> None:
+    shelves = apps.get_model("shop.Shelf").objects.all()
+    assert [shelf.to.to for shelf in shelves]
+
+
+def test_key_to_an_unmanaged_model_points_to_a_row_if_its_table_exists(
+    books: Books,
+) -> None:
+    """A migration created the table for ``Legacy`` before it became unmanaged."""
+    books.deploy()
+    key = models.ForeignKey("shop.Legacy", models.DO_NOTHING, db_constraint=False)
+    books.add(
+        create_model_with("Legacy", models.IntegerField()),
+        create_model_with("Shelf", key),
+    )
+    books.add(migrations.AlterModelOptions("Legacy", {"managed": False}))
+    migrate()
+    books.add(migrations.RunPython(read_legacy_rows, migrations.RunPython.noop))
+
+    assert "No problems found.\n" in run("rehearse")
+
+
 def test_conversion_that_only_loses_generated_values_passes_with_registered_ones(
     books: Books,
 ) -> None:
