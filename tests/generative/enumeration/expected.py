@@ -469,8 +469,8 @@ KNOWN_FAULTS = [
         reason="A rollback that waits for rows to be fixed adds a field's check twice.",
         kinds={Kind.ROLLBACK_STOPS},
         cases=r"\w+/django/positive>bigint",
-        databases="MySQL|MariaDB",
-        details=r"(?is).*Duplicate check constraint name.*",
+        databases="MySQL",
+        details=r"(?s).*Duplicate check constraint name.*",
     ),
     Expected(
         reason="MySQL can't keep a temporary default in a column that becomes JSON.",
