@@ -11,10 +11,11 @@ from typing import Any
 from unittest import mock
 
 from django.db import migrations
-from django.db.models import BigAutoField, Index, IntegerField
+from django.db.models import BigAutoField, F, Index, IntegerField
 from django.test import override_settings
 
 from syzygy import Stage
+from syzygy.operations import ConvertFields
 from syzygy.stages import schedule
 from syzygy.stages.ordering.overtaking import find_blockers
 from tests.support.books import Books
@@ -138,3 +139,32 @@ def test_migration_that_is_now_unsafe_is_unapplied_in_the_stage_it_had(
 
     assert applied() == ["0001"]
     assert query("SELECT id FROM notes") == []
+
+
+def test_conversion_is_not_mistaken_for_a_forbidden_order(books: Books) -> None:
+    """0006 only follows the first part of 0005, so 0003 is unapplied early as usual."""
+    number = IntegerField(null=True)
+    books.deploy("'Emma', 7, 1", pages=number, stock=number.clone())
+    books.add(migrations.AddField("Book", "total", number.clone()))
+    copy = "UPDATE shop_book SET total = pages"
+    books.add(migrations.RunSQL(copy, "UPDATE shop_book SET pages = total"))
+    books.add(migrations.AlterModelOptions("Book", {"ordering": ["title"]}))
+    books.add(
+        migrations.AddField("Book", "units", number.clone()),
+        ConvertFields("Book", {"units": F("stock")}, {"stock": F("units")}),
+        migrations.RemoveField("Book", "stock"),
+    )
+    books.add(migrations.AddIndex("Book", Index(fields=["units"], name="by_units")))
+    migrate("--pre-deploy")
+    migrate()
+    execute("UPDATE shop_book SET total = 8")
+    release = old_release()
+
+    migrate("--pre-deploy", "--rollback-to", release)
+
+    assert column("pages") == [8]
+    execute("UPDATE shop_book SET pages = 9")
+
+    migrate("--rollback-to", release)
+
+    assert column("pages") == [9]
