@@ -192,3 +192,19 @@ def test_unique_field_is_filled_if_the_next_release_takes_its_removal_back(
     migrate(*first_step)
 
     assert None not in column("token")
+
+
+def test_new_unique_field_is_filled_once_before_a_postponed_removal(
+    books: Books,
+) -> None:
+    books.deploy("'Emma', 7", code=models.IntegerField(null=True))
+    token = char(40, unique=True, default=uuid.uuid4)
+    books.add(migrations.AddField("Book", "token", token))
+    books.add(migrations.RemoveField("Book", "code"))
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('old release')")
+
+    output = migrate()
+
+    assert output.count("shop_book.token for the old release's rows") == 1
+    assert None not in column("token")
