@@ -31,7 +31,8 @@ _KEYWORDS = re.compile(
         (FROM|JOIN|^UPDATE)\ [`"]\w+(?=[`"](?!\.))
         # These are keywords only in such a phrase.
         | (AT|WITH|WITHOUT)\ TIME\ ZONE | DOUBLE\ PRECISION | NULLS\ (FIRST|LAST)
-        | EXTRACT\ ?\(\ ?\w+(\ FROM)? | INTERVAL\ [?$]\d*(\ \w+)? | OFFSET(?=\ [?$])
+        | EXTRACT\ ?\(\ ?\$?\w+(\ FROM)? | IS\ (NOT\ )?DISTINCT\ FROM
+        | INTERVAL\ [?$]\d*(\ \w+)? | OFFSET(?=\ [?$])
         | FOR\ (NO\ )?(KEY\ )?(UPDATE|SHARE) | SKIP\ LOCKED | PARTITION\ BY
         | ON\ (CONFLICT|DUPLICATE\ KEY) | (RANGE|ROWS)\ BETWEEN | CURRENT\ ROW
         | (?<=[`"?)\d]\ )(END|SET) | NULL\ END | ^(DELETE|INSERT|UPDATE)
