@@ -20,6 +20,7 @@ from syzygy.stages import schedule
 from syzygy.stages.ordering.overtaking import find_blockers
 from tests.support.books import Books
 from tests.support.commands import migrate, refusal
+from tests.support.diagnostics import refused_with
 from tests.support.marks import both_pipelines, only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
@@ -168,3 +169,17 @@ def test_conversion_is_not_mistaken_for_a_forbidden_order(books: Books) -> None:
     migrate("--rollback-to", release)
 
     assert column("pages") == [9]
+
+
+def test_unsafe_migration_from_a_maintenance_window_is_still_refused(
+    books: Books,
+) -> None:
+    """A plain ``migrate`` applied it, so it never had a stage to go back in."""
+    books.deploy("'Emma'")
+    books.add(migrations.RenameField("Book", "title", "name"))
+    migrate()
+
+    with refused_with("ambiguous-stage"):
+        migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert column("name") == ["Emma"]
