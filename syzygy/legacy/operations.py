@@ -29,9 +29,6 @@ class AddField(operations.AddField):
         self, model_name: str, name: str, field: Field, preserve_default: bool = True
     ) -> None:
         relaxed = _relaxed(field)
-        if _is_blank_by_default(field) and not field.unique:
-            # Otherwise, the rows would hold NULL, which PostAddField couldn't replace.
-            relaxed.db_default = field.get_default()
         super().__init__(model_name, name, relaxed, preserve_default)
 
     @cached_property
@@ -114,15 +111,6 @@ def get_pre_remove_field_operation(
     if field.has_db_default():
         raise ValueError(f'"{name}" has a db_default, so it can be removed directly.')
     return PreRemoveField(model_name, name, field, preserve_default)
-
-
-def _is_blank_by_default(field: Field) -> bool:
-    """Return whether Django would give a new field an empty string in every row."""
-    if field.null or field.has_default() or field.has_db_default():
-        return False
-    if field.is_relation or field.generated:
-        return False
-    return field.blank and field.empty_strings_allowed
 
 
 def _relaxed(field: Field) -> Field:
