@@ -222,7 +222,8 @@ KNOWN_LIMITS: dict[tuple[str, ...], pytest.MarkDecorator] = {
         reason="The name is still taken, so the AddIndex fails."
     ),
     ("remove_index", "remove_title"): xfail(
-        reason="A RemoveField only runs first if it's declared pre-deploy."
+        VENDOR != "postgresql",
+        reason="The index needs the column, so a pre-deploy RemoveField can fail.",
     ),
     ("delete_tag", "reuse_tag_table"): xfail(reason="existing-table rejects this."),
     ("rename_tag_table", "reuse_tag_table"): xfail(reason="rename-table rejects this."),
