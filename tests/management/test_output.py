@@ -159,6 +159,27 @@ def test_deleting_a_proxy_is_not_marked(books: Books) -> None:
     assert "  Destroys data: Delete model Book (step 1)\n" in plan
 
 
+@pytest.mark.parametrize(
+    ("options", "mark"),
+    [({"managed": False, "ordering": ["id"]}, ""), ({}, " (DESTROYS DATA)")],
+    ids=["stays unmanaged", "becomes managed"],
+)
+def test_deleting_an_unmanaged_model_is_only_marked_if_it_becomes_managed_first(
+    books: Books, options: dict[str, Any], mark: str
+) -> None:
+    books.deploy()
+    books.add(migrations.AlterModelOptions("Book", {"managed": False}))
+    migrate()
+    books.add(migrations.AlterModelOptions("Book", options), stage=Stage.POST_DEPLOY)
+    books.add(migrations.DeleteModel("Book"), stage=Stage.POST_DEPLOY)
+
+    listing = migrate("--pre-deploy")
+    steps = read_plan()
+
+    assert f"    Delete model Book{mark}\n" in listing
+    assert any(step["destructive"] for step in steps) == bool(mark)
+
+
 def test_unapplying_a_new_proxy_is_not_marked(books: Books) -> None:
     books.deploy()
     books.add(
