@@ -20,13 +20,13 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.fields import get_options
 from syzygy.constants import Stage
-from syzygy.stages.classifier import (
-    JudgedMigration,
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.judged_operations import (
     JudgedOperation,
     combine_verdicts,
-    find_first_part,
     has_conversion,
 )
+from syzygy.stages.ordering.first_part import find_first_part
 from syzygy.stages.ordering.overtaking import can_swap
 from syzygy.stages.rules.verdicts import NO_EFFECT, UNIQUE_OF_NEW_FIELD, SafeIn, Trait
 

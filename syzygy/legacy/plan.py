@@ -14,7 +14,8 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.constants import Stage
 from syzygy.exceptions import AmbiguousStage
-from syzygy.stages.classifier import JudgedMigration, find_first_part, judge_migrations
+from syzygy.stages.classifier import JudgedMigration, judge_migrations
+from syzygy.stages.ordering.first_part import find_first_part
 from syzygy.stages.schedule import MigrationPlan, make_schedule
 
 STAGE_SPLIT = "__stage__"  # Unused since 2.0.

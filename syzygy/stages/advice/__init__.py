@@ -1,1 +1,4 @@
-"""Advice that tells users how to fix a rejected migration."""
+"""Tell users why a migration is rejected and how to fix it.
+
+Start with ``unsafe_reasons.py``, which words the reasons why neither stage is safe.
+"""
