@@ -29,9 +29,9 @@ from syzygy.management.violating_rows import (
     diagnose_violating_rows,
 )
 from syzygy.migrate.executor import Executor
-from syzygy.migrate.planning.backwards import is_only_recorded
 from syzygy.migrate.planning.planner import Planner
-from syzygy.migrate.planning.rollback_target import find_staying_clean_ups
+from syzygy.migrate.planning.rollback.backwards import is_only_recorded
+from syzygy.migrate.planning.rollback.target import find_staying_clean_ups
 from syzygy.migrate.preview import formats
 from syzygy.migrate.preview.dry_run import (
     PlannedStep,

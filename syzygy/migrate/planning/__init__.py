@@ -6,12 +6,15 @@ same steps without running them. The differences between the two stages are in
 ``pre_deploy.py`` and ``post_deploy.py``.
 
 Choosing which migrations to run
-    ``request.py``, ``selection.py``, and ``rollback_target.py``.
+    ``request.py`` and ``selection.py``.
 Errors and warnings before the first step
     ``guards/``.
-Applying and unapplying migrations
-    ``forwards.py`` and ``backwards.py``. Both use ``django_executor.py`` and hand each
-    migration over to ``single_migration.py``.
+Applying migrations
+    ``forwards.py``, which uses ``django_executor.py`` and hands each migration over to
+    ``single_migration.py``.
+Rolling back
+    ``rollback/``, which chooses what to unapply, checks that it's safe, and plans the
+    steps with the help of the same two modules.
 Steps before, between, and after the migrations
     ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary_changes.py``,
     and ``default_drops.py``. ``ownership.py`` decides which temporary changes to clean

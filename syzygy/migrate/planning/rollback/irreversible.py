@@ -7,7 +7,7 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.analysis.naming import name_operation
 from syzygy.diagnostics import Prose
-from syzygy.migrate.planning.backwards import (
+from syzygy.migrate.planning.rollback.backwards import (
     find_irreversible_operations,
     is_only_recorded,
 )

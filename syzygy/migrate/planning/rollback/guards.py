@@ -14,15 +14,12 @@ from django.db.migrations import Migration
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
+from syzygy.database.journal.deployments import find_foreign_records, get_record_times
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.records import Status
 from syzygy.database.journal.tables import Journal
 from syzygy.diagnostics import Diagnostic, Level, Paragraph, make_error
-from syzygy.migrate.planning.guards.rewritten_history import (
-    find_foreign_records,
-    get_record_times,
-)
-from syzygy.migrate.planning.rollback_target import Rollback
+from syzygy.migrate.planning.selection import Rollback
 from syzygy.stages.ordering.overtaking import may_overtake
 from syzygy.stages.ordering.split import get_graph_key, get_key
 from syzygy.utils.output import format_database_options, format_migration, format_names

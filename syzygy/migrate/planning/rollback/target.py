@@ -6,11 +6,10 @@ release's migrations, such as to fix rows for its constraint, both stay applied 
 :func:`find_staying_clean_ups`).
 
 The journal's history of deployments plays no part in that choice. The history tells
-which migrations were faked and which deployments to close. ``guards/rollbacks.py``
-also uses it to refuse a rollback that would unapply too much.
+which migrations were faked and which deployments to close. ``guards.py`` also uses it
+to refuse a rollback that would unapply too much.
 """
 
-from dataclasses import dataclass
 from functools import partial
 
 from django.core.management import CommandError
@@ -24,8 +23,6 @@ from syzygy.database.journal.loader import History, Loader
 from syzygy.database.journal.records import (
     DeploymentRecord,
     Position,
-    RecordedMigration,
-    ReleaseRecord,
     Status,
 )
 from syzygy.database.journal.releases import (
@@ -39,46 +36,13 @@ from syzygy.database.journal.releases import (
 )
 from syzygy.database.journal.tables import Journal
 from syzygy.diagnostics import Paragraph, make_error
-from syzygy.stages.ordering.split import get_graph_key, get_key, get_whole_key
+from syzygy.migrate.planning.selection import Rollback
+from syzygy.stages.ordering.split import get_graph_key, get_whole_key
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import memo
 from syzygy.utils.output import format_migration, format_time
 
 _RELEASES_SHOWN = 10
-
-
-@dataclass(frozen=True)
-class Rollback:
-    """What's known about a rollback to the release called ``name``."""
-
-    name: str
-    fingerprint: str
-    # The journal's records that match ``name``.
-    records: list[ReleaseRecord]
-    # All of the releases in the journal, oldest first.
-    releases: list[Release]
-    # The named release's migrations, plus any squashed migration in this code that
-    # replaces nothing but those.
-    kept: set[MigrationKey]
-    # The migrations that have been part of any deployment.
-    deployed: set[MigrationKey]
-    # The migrations that are taken to be older than the named release, so the rollback
-    # refuses to unapply them. See _find_settled().
-    settled: set[MigrationKey]
-    # The migrations that were already deployed on any occasion when the named release
-    # ran "migrate". That doesn't prove that they're older than the release, since an
-    # old pod may restart and rerun "migrate" after a newer deployment. So unless one is
-    # also in ``settled``, unapplying it only prints a warning.
-    bypassed: set[MigrationKey]
-    # How this database last ran each migration: its stage and whether it was faked.
-    runs: dict[MigrationKey, RecordedMigration]
-    # The deployments that this rollback ends, oldest first.
-    deployments: list[DeploymentRecord]
-
-    def is_faked(self, migration: Migration) -> bool:
-        """Return whether a migration, or one that it replaces, was faked."""
-        keys = self.runs.keys() & {get_key(migration), *migration.replaces}
-        return any(self.runs[key].is_faked for key in keys)
 
 
 def find_rollback(loader: Loader, name: str) -> Rollback:
