@@ -7,9 +7,9 @@ before their migration runs. ``online.py`` generates the SQL, and ``partitions.p
 adapts it to partitioned tables. Column type changes are handled by
 ``shadow_columns.py``, with help from ``allowlist.py`` and ``snapshots.py``.
 
-``locks.py`` works out what a statement locks, using ``probe.py`` to test it on an empty
-copy of the table, or ``probe_fallback.py`` if that isn't possible. ``predictions.py``
-predicts locks from the model fields alone.
+``analyzer.py`` works out what a statement locks, using ``probe.py`` to test it on an
+empty copy of the table, or ``probe_fallback.py`` if that isn't possible.
+``predictions.py`` predicts locks from the model fields alone.
 
 ``advisory_locks.py`` implements the migration lock. ``timeouts.py`` sets the lock
 timeout, finds out who holds a lock, and cancels autovacuum. ``editor.py`` extends

@@ -8,7 +8,7 @@ from django.db import DatabaseError, transaction
 
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import Backend, Blocker, Locks
-from syzygy.database.backends.postgresql import advisory_locks, locks
+from syzygy.database.backends.postgresql import advisory_locks, analyzer
 
 # Find the oldest transaction that holds a lock on any table named in a statement.
 # Return a description of the transaction, and the table. If the current role isn't
@@ -151,13 +151,13 @@ class PostgreSQLLocks(Locks):
             return True  # The hosting provider hides pg_locks, so assume the worst.
 
     def get_early_lock_sql(self, sql: str) -> list[str]:
-        return locks.get_early_lock_sql(self.backend, sql)
+        return analyzer.get_early_lock_sql(self.backend, sql)
 
     def find_blocker(self, statement: str) -> Blocker | None:
         with transaction.atomic(self.connection.alias):
             # The query looks for quoted names, which handwritten SQL often lacks.
-            tables = locks.find_named_tables(self.backend, statement)
-            tables |= locks.find_tables_of_dropped_indexes(self.backend, statement)
+            tables = analyzer.find_named_tables(self.backend, statement)
+            tables |= analyzer.find_tables_of_dropped_indexes(self.backend, statement)
             names = " ".join([statement, *map(self.quote, tables)])
             rows = self.backend.query_rows(_FIND_BLOCKER, names)
         if not rows:

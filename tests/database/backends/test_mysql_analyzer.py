@@ -12,7 +12,7 @@ from syzygy.analysis.table_changes import (
     TableChange,
 )
 from syzygy.database.backends.forecast import Forecast
-from syzygy.database.backends.mysql import locks, online, predictions
+from syzygy.database.backends.mysql import analyzer, online, predictions
 from syzygy.database.backends.statements import Statement
 from tests.support.fields import refer
 
@@ -36,10 +36,10 @@ from tests.support.fields import refer
 def test_statement_that_may_copy_its_table_is_a_long_lock(action: str) -> None:
     """Without a probe, each action is assumed to block writes (LOCK=SHARED)."""
     statement = Statement(f"ALTER TABLE a {action}", vendor="mysql")
-    access = locks.analyze(statement, Forecast(), prober=None)
+    access = analyzer.analyze(statement, Forecast(), prober=None)
 
     assert access is not None
-    assert access.lock == locks.SHARED
+    assert access.lock == analyzer.SHARED
 
 
 @pytest.mark.parametrize(
