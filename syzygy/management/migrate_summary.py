@@ -28,7 +28,7 @@ from syzygy.management.violating_rows import (
     diagnose_empty_keys,
     diagnose_violating_rows,
 )
-from syzygy.migrate.executor import Executor
+from syzygy.migrate.execution.executor import Executor
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.rollback.backwards import is_only_recorded
 from syzygy.migrate.planning.rollback.target import find_staying_clean_ups

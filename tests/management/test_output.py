@@ -15,7 +15,7 @@ from django.db.models import CheckConstraint, DecimalField, IntegerField, Q
 
 from syzygy import Stage
 from syzygy.management.commands.migrate import Command as MigrateCommand
-from syzygy.migrate import reporting
+from syzygy.migrate.execution import reporting
 from syzygy.operations import Backfill
 from syzygy.utils import output
 from tests.support.books import Books, migrate_with_django

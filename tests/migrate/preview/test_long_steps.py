@@ -11,7 +11,7 @@ from django.db import connection, migrations
 from django.db.models import BigAutoField, CheckConstraint, Index, IntegerField, Q
 from django.db.models.functions import Abs
 
-from syzygy.migrate import progress
+from syzygy.migrate.execution import progress
 from syzygy.operations import Backfill
 from syzygy.utils import output
 from tests.settings import VENDOR

@@ -25,7 +25,7 @@ from syzygy.analysis.sql.locks import ROW_LOCKS
 from syzygy.database.backends import errors, timeouts
 from syzygy.database.rows.violations import count_violations
 from syzygy.diagnostics.parts import join_prose
-from syzygy.migrate import progress
+from syzygy.migrate.execution import progress
 from syzygy.migrate.planning.guards import invalid_indexes
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.preview.dry_run import PlannedStep

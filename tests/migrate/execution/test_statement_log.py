@@ -7,7 +7,7 @@ import pytest
 from django.db import migrations
 
 from syzygy import Stage
-from syzygy.migrate import reporting
+from syzygy.migrate.execution import reporting
 from tests.support.books import Books
 from tests.support.commands import migrate
 from tests.support.sql import column
