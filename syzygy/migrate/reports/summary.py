@@ -23,11 +23,6 @@ from syzygy.database.journal.records import Entry
 from syzygy.database.rows.violations import count_violations
 from syzygy.diagnostics import Diagnostic, Level, render
 from syzygy.diagnostics.layout import count_diagnostics
-from syzygy.management.next_commands import NextCommands
-from syzygy.management.violating_rows import (
-    diagnose_empty_keys,
-    diagnose_violating_rows,
-)
 from syzygy.migrate.execution.executor import Executor
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.rollback.backwards import is_only_recorded
@@ -41,6 +36,11 @@ from syzygy.migrate.preview.dry_run import (
 from syzygy.migrate.preview.long_locks import (
     diagnose_postponed_locks,
     find_postponed_locks,
+)
+from syzygy.migrate.reports.next_commands import NextCommands
+from syzygy.migrate.reports.violating_rows import (
+    diagnose_empty_keys,
+    diagnose_violating_rows,
 )
 from syzygy.migrate.steps.large_tables import may_touch_large_table
 from syzygy.migrate.transitional.translation import find_element
