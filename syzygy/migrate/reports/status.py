@@ -201,7 +201,7 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     records = journal.get_open()
     applied = set(MigrationRecorder(connection).applied_migrations())
     postponed = _find_postponed(applied, records)
-    last_record = journal.get_last()
+    last_record = journal.get_last_deployment()
     if last_record and last_record not in records:
         # A rollback with "migrate APP NAME" leaves the deployment marked as complete in
         # the journal. Report the deployment as rolling back if the journal has an

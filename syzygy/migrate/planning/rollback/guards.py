@@ -36,7 +36,7 @@ def refuse_missing_files(loader: Loader, rollback: Rollback) -> None:
 
     Old code can still roll back a release that has only run ``migrate --pre-deploy``.
     """
-    last = loader.journal.get_last(skip_rolled_back=True)
+    last = loader.journal.get_last_deployment(skip_rolled_back=True)
     if last is None or last.status not in {Status.APPLYING, Status.COMPLETE}:
         return
     applied = loader.applied_migrations.keys() & last.remaining

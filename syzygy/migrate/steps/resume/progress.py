@@ -374,7 +374,7 @@ def read_history(journal: Journal) -> str:
     totals = None
     if recorder.has_table():
         totals = recorder.migration_qs.aggregate(Count("id"), Max("id"))
-    record = journal.get_last()
+    record = journal.get_last_deployment()
     if record is None:
         return make_digest(totals)
     return make_digest(totals, record.id, record.status.value)
