@@ -8,13 +8,13 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.database.backends.timeouts import get_lock_timeouts
 from syzygy.diagnostics import Diagnostic
+from syzygy.migrate.execution.long_locks import LongLockGuard
 from syzygy.migrate.execution.outcomes import OutcomeWatcher
 from syzygy.migrate.execution.receivers import ReceiverWatcher
 from syzygy.migrate.execution.recording import DeploymentRecorder, ReleaseRecorder
 from syzygy.migrate.execution.reporting import Reporter
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.preview.dry_run import assess
-from syzygy.migrate.preview.long_locks import LongLockGuard
 from syzygy.migrate.steps.resume import advice, interrupted
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Step, Steps
 from syzygy.utils import output

@@ -24,6 +24,10 @@ from syzygy.database.rows.violations import count_violations
 from syzygy.diagnostics import Diagnostic, Level, render
 from syzygy.diagnostics.layout import count_diagnostics
 from syzygy.migrate.execution.executor import Executor
+from syzygy.migrate.execution.long_locks import (
+    diagnose_postponed_locks,
+    find_postponed_locks,
+)
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.rollback.backwards import is_only_recorded
 from syzygy.migrate.planning.rollback.target import find_staying_clean_ups
@@ -32,10 +36,6 @@ from syzygy.migrate.preview.dry_run import (
     PlannedStep,
     find_destructive_operations,
     make_plan,
-)
-from syzygy.migrate.preview.long_locks import (
-    diagnose_postponed_locks,
-    find_postponed_locks,
 )
 from syzygy.migrate.reports.next_commands import NextCommands
 from syzygy.migrate.reports.violating_rows import (

@@ -9,5 +9,6 @@ kind of problem:
 - ``restores.py``: the tables don't match the journal, for example after a restore.
 - ``rewritten_history.py``: the migration files don't match the journal.
 
-The checks for a rollback are in ``migrate/planning/rollback/``.
+The checks for a rollback are in ``migrate/planning/rollback/``, and long locks are
+refused in ``migrate/execution/long_locks.py``.
 """
