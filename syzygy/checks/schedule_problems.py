@@ -9,7 +9,7 @@ from syzygy import conf
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import add_locations
-from syzygy.operations import find_conversions
+from syzygy.migrate.conversion_search import find_conversions
 from syzygy.stages.rules.verdicts import CONVERT
 from syzygy.stages.schedule import ScheduleProblem
 from syzygy.utils.output import format_database_options

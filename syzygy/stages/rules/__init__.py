@@ -3,7 +3,8 @@
 Start with ``registry.py``, where :func:`judge` calls the rule registered for an
 operation's class. Rules return the verdicts defined in ``verdicts.py``, and are grouped
 by type of operation in ``models.py``, ``fields.py``, ``constraints.py`` and
-``data.py``.
+``data.py``. The rules for Syzygy's own operations are registered in
+``syzygy/operations.py``.
 
 To add a rule for a custom operation, register a function::
 
