@@ -11,12 +11,13 @@ starts is called a story. Its code blocks are handled as follows:
 - In other blocks, such as YAML, any ``manage.py`` commands are run, and
   ``--rollback-to RELEASE`` means the shop that the story started from. Blocks that name
   a ``.sh`` file are left to ``test_pipelines.py``.
+
+The README doesn't show all of its setup, so ``test_readme.py`` runs its examples.
 """
 
 from __future__ import annotations
 
 import ast
-import doctest
 import re
 import subprocess
 import sys
@@ -28,7 +29,6 @@ from syzygy import conf
 from tests.settings import VENDOR
 from tests.support import ROOT
 from tests.support.example_shop import Shop, follow_story
-from tests.support.plugin import require_program
 from tests.support.processes import ForkServer
 
 PAGES = [
@@ -41,35 +41,10 @@ WITH_SERVERS = {"clusters", "mysql"}
 STORIES = {
     f"{page.stem}-{number}": story
     for page in PAGES
-    if page.stem not in WITH_SERVERS
+    if page.stem not in {*WITH_SERVERS, "README"}
     for number, story in enumerate(page.read_text().split("\n.. A fresh shop.\n"))
     if "python manage.py" in story
 }
-
-
-@pytest.fixture(scope="session")
-def deployed_shop(
-    tmp_path_factory: pytest.TempPathFactory, processes: ForkServer
-) -> Path:
-    """Return the folder of a migrated shop with some orders and a Git repository."""
-    require_program("git")
-    shop = Shop(
-        ROOT / "docs" / "examples" / "shop", tmp_path_factory.mktemp("docs"), processes
-    )
-    for command in ("migrate", "loaddata orders"):
-        output, code = shop.run(f"python manage.py {command}")
-        assert code == 0, output
-    (shop.folder / ".gitignore").write_text("db.sqlite3\n__pycache__/\n")
-    for git in (
-        "init",
-        "add .",
-        "-c user.name=x -c user.email=x commit -m 1",
-        "update-ref refs/remotes/origin/main HEAD",
-    ):
-        subprocess.run(
-            ["git", *git.split()], cwd=shop.folder, check=True, capture_output=True
-        )
-    return shop.folder
 
 
 @pytest.mark.slow
@@ -83,11 +58,8 @@ def test_commands_print_what_the_page_shows(
     ``follow_story()`` asserts that each command prints what the page says it does.
     """
     shop = Shop(deployed_shop, tmp_path, processes)
-    flags = doctest.ELLIPSIS
-    if name.startswith("README"):  # Its output is wrapped, as in a terminal.
-        flags |= doctest.NORMALIZE_WHITESPACE
 
-    follow_story(shop, STORIES[name], flags)
+    follow_story(shop, STORIES[name])
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
