@@ -38,7 +38,7 @@ from tests.support.changes import changed, develop
 from tests.support.commands import migrate, refusal, roll_out
 from tests.support.fields import char, money, refer
 from tests.support.makemigrations import make, read_operations_by_migration
-from tests.support.marks import only_mysql, only_postgresql
+from tests.support.marks import only_mysql, only_postgresql, only_servers
 from tests.support.relations import create
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
@@ -195,6 +195,7 @@ def test_key_that_becomes_generated_changes_before_the_rollout(books: Books) -> 
 # Database defaults
 
 
+@only_servers  # On SQLite, Django 5.2 writes a db_default into the INSERT itself.
 def test_new_release_only_gets_its_new_db_default_if_it_is_also_the_default(
     books: Books,
 ) -> None:
