@@ -20,6 +20,8 @@ from tests.support.makemigrations import make, read_operations_by_migration
 from tests.support.project import Project
 from tests.support.sql import applied, column
 
+pytestmark = pytest.mark.slow
+
 ID = "id", BigAutoField(primary_key=True)
 
 

@@ -21,7 +21,7 @@ from tests.support.relations import create
 from tests.support.repository import commit, git
 from tests.support.sql import execute, query
 
-pytestmark = pytest.mark.usefixtures("database", "without_auth")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "without_auth")]
 
 
 def find_missing_dependencies() -> list[str]:

@@ -19,6 +19,8 @@ from tests.support.marks import only_postgresql
 from tests.support.relations import create
 from tests.support.sql import applied, column
 
+pytestmark = pytest.mark.slow
+
 
 class Bits(models.Field):
     """A string of exactly ``length`` bits, like pgvector's BitField."""

@@ -372,6 +372,7 @@ def test_none_as_a_default_gives_the_old_release_no_value(
     ],
     ids=["many-to-many", "one-to-one", "child"],
 )
+@pytest.mark.slow
 def test_rows_inserted_for_a_relation_satisfy_a_new_constraint(
     books: Books, relation: migrations.CreateModel
 ) -> None:
@@ -385,6 +386,7 @@ def test_rows_inserted_for_a_relation_satisfy_a_new_constraint(
     assert "No problems found.\n" in run("rehearse")
 
 
+@pytest.mark.slow
 def test_new_constraint_that_rejects_the_old_release_is_found_despite_a_relation(
     books: Books,
 ) -> None:
@@ -401,6 +403,7 @@ def test_new_constraint_that_rejects_the_old_release_is_found_despite_a_relation
 
 
 @pytest.mark.parametrize("key_class", [models.ForeignKey, models.OneToOneField])
+@pytest.mark.slow
 def test_key_to_an_unmanaged_model_does_not_need_its_table(
     books: Books, key_class: Any
 ) -> None:
@@ -419,6 +422,7 @@ def read_legacy_rows(apps: Any, editor: Any) -> None:
     assert [shelf.to.to for shelf in shelves]
 
 
+@pytest.mark.slow
 def test_key_to_an_unmanaged_model_points_to_a_row_if_its_table_exists(
     books: Books,
 ) -> None:
@@ -436,6 +440,7 @@ def test_key_to_an_unmanaged_model_points_to_a_row_if_its_table_exists(
     assert "No problems found.\n" in run("rehearse")
 
 
+@pytest.mark.slow
 def test_conversion_that_only_loses_generated_values_passes_with_registered_ones(
     books: Books,
 ) -> None:
@@ -486,6 +491,7 @@ class ColorField(models.CharField):
         return value
 
 
+@pytest.mark.slow
 def test_new_field_that_rejects_generated_values_passes_with_registered_ones(
     books: Books,
 ) -> None:

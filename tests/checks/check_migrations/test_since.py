@@ -19,6 +19,8 @@ from tests.support.project import Project
 from tests.support.relations import create
 from tests.support.repository import commit, git
 
+pytestmark = pytest.mark.slow
+
 Move = Callable[[str], None]
 
 

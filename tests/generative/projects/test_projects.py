@@ -59,8 +59,8 @@ def test_fixed_faults_stay_fixed(options: list[str]) -> None:
 @pytest.mark.parametrize(
     ("arguments", "most_ending_early"),
     [
-        ("--seeds 0:40 --quick", 4),
-        pytest.param("--seeds 40:280 --quick", 30, marks=pytest.mark.slow),
+        ("--seeds 0:15 --quick", 2),
+        pytest.param("--seeds 15:280 --quick", 30, marks=pytest.mark.slow),
         pytest.param("--seeds 2:8", 2, marks=pytest.mark.slow),
     ],
 )
@@ -74,12 +74,14 @@ def test_sample_has_no_fault(arguments: str, most_ending_early: int) -> None:
     assert output.count("TWO_RELEASES") <= 1, output
 
 
+@pytest.mark.slow
 def test_known_failure_is_reported_with_its_reason() -> None:
     output = try_projects("--seeds", "71075", "--quick")
 
     assert "71075, release 2: EXPECTED: A model is renamed and its proxy" in output
 
 
+@pytest.mark.slow
 def test_fault_is_printed_with_its_edits_models_and_files() -> None:
     """Here, makemigrations forgets every dependency on another app."""
     sabotaged_suite = textwrap.dedent("""

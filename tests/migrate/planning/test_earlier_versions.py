@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
+import pytest
 from django.db import migrations
 from django.db.models import BigAutoField, F, Index, IntegerField
 from django.test import override_settings
@@ -25,6 +26,8 @@ from tests.support.marks import both_pipelines, only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query
+
+pytestmark = pytest.mark.slow
 
 
 @contextmanager

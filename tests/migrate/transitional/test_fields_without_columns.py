@@ -13,6 +13,8 @@ from tests.support.relations import create
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute
 
+pytestmark = pytest.mark.slow
+
 
 def relate_to_shelf(through_field: str, **options: Any) -> models.Field:
     """Return a ``ForeignObject`` that finds the shelf's ID in another field."""

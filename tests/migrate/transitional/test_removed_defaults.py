@@ -16,6 +16,8 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import column, execute, query
 
+pytestmark = pytest.mark.slow
+
 
 def read_removed_field() -> Any:
     """Fail like a default that queries its own field through the current model."""

@@ -44,6 +44,8 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column, query
 
+pytestmark = pytest.mark.slow
+
 
 def deploy(books: Books, fields: dict[str, Any]) -> ProjectState:
     """Deploy the old release, and return its models."""

@@ -16,6 +16,8 @@ from tests.support.fields import char, refer
 from tests.support.rollbacks import without
 from tests.support.sql import applied, execute, query
 
+pytestmark = pytest.mark.slow
+
 ID = "id", BigAutoField(primary_key=True)
 
 
