@@ -186,6 +186,7 @@ def test_nulls_are_replaced_in_batches_despite_a_removed_index(books: Books) -> 
     books.assert_same_as_django()
 
 
+@only_postgresql
 def test_nulls_stay_if_a_constraint_on_another_column_fails(books: Books) -> None:
     """The duplicate titles doom the migration, so no NULL may be replaced for it."""
     books.deploy(n=IntegerField(null=True))
