@@ -128,7 +128,6 @@ def test_nulls_stay_if_the_field_rejects_its_default(
 
 
 @only_postgresql
-@only_postgresql
 def test_nulls_are_replaced_after_a_partial_unique_constraint_is_gone(
     books: Books,
 ) -> None:
