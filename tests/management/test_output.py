@@ -26,6 +26,7 @@ from tests.support.marks import only_postgresql
 from tests.support.planned import read_plan
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
+from tests.support.sources import write
 from tests.support.sql import applied, column, execute
 
 
@@ -178,6 +179,24 @@ def test_deleting_an_unmanaged_model_is_only_marked_if_it_becomes_managed_first(
 
     assert f"    Delete model Book{mark}\n" in listing
     assert any(step["destructive"] for step in steps) == bool(mark)
+
+
+DROP_UNMANAGED_TABLE = """
+class DropTable(migrations.DeleteModel):
+    def database_forwards(self, app_label, editor, from_state, to_state):
+        editor.delete_model(from_state.apps.get_model(app_label, self.name))
+"""
+
+
+def test_custom_deletion_of_an_unmanaged_model_is_marked(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.AlterModelOptions("Book", {"managed": False}))
+    migrate()
+    write(
+        books, 3, 'DropTable("Book")', "stage = Stage.POST_DEPLOY", DROP_UNMANAGED_TABLE
+    )
+
+    assert "    Delete model Book (DESTROYS DATA)\n" in migrate("--pre-deploy")
 
 
 def test_unapplying_a_new_proxy_is_not_marked(books: Books) -> None:
