@@ -18,7 +18,7 @@ from django.db.migrations import (
 )
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.fields import get_options
+from syzygy.analysis.fields import get_options, is_managed
 from syzygy.constants import Stage
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.judged_operations import (
@@ -85,17 +85,13 @@ def _find_better_stage(
     if isinstance(info.operation, AlterModelOptions) and info.model:
         old_options = get_options(info.model, before.models)
         new_options = info.operation.options
-        if _becomes_managed(old_options, new_options):
+        if is_managed(new_options) and not is_managed(old_options):
             # Later migrations that change the model would have to wait too.
             return Stage.PRE_DEPLOY
         if _get_permissions(new_options) - _get_permissions(old_options):
             # Django only creates a permission once its migration has been applied.
             return Stage.PRE_DEPLOY
     return None
-
-
-def _becomes_managed(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
-    return bool(new.get("managed", True)) and not old.get("managed", True)
 
 
 def _get_permissions(options: Mapping[str, Any]) -> set[str]:

@@ -15,8 +15,8 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.graph import MigrationKey
-from syzygy.analysis.operation_info import analyze
-from syzygy.analysis.states import ModelKey, advance, get_models_by_key
+from syzygy.analysis.operation_info import find_state_only_models
+from syzygy.analysis.states import advance, get_models_by_key
 from syzygy.database.journal.records import Entry, EntryKey, EntryStatus
 from syzygy.database.journal.tables import Journal
 from syzygy.migrate.transitional.translation import (
@@ -53,20 +53,8 @@ def select_staying(changes: TemporaryChanges, migration: Migration) -> Temporary
     migration. If a moved model's changes were included, they would seem to have ended,
     and their journal entries would be deleted.
     """
-    moved = _find_moved_models(migration)
+    moved = find_state_only_models(migration, DeleteModel)
     return {key: change for key, change in changes.items() if change.model not in moved}
-
-
-def _find_moved_models(migration: Migration) -> set[ModelKey]:
-    """Return the models that a migration deletes from the state only."""
-    moved = set()
-    for info in analyze(migration.operations, migration.app_label):
-        if not info.has_separate_state:
-            continue
-        for nested in info.state_operations:
-            if isinstance(nested.operation, DeleteModel):
-                moved.add((migration.app_label, nested.operation.name_lower))
-    return moved
 
 
 def with_origins(

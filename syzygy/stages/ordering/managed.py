@@ -13,6 +13,7 @@ from collections.abc import Container
 from django.db.migrations import AlterModelOptions, CreateModel, Migration
 from django.db.migrations.graph import MigrationGraph
 
+from syzygy.analysis.fields import is_managed
 from syzygy.analysis.graph import get_migration
 from syzygy.analysis.operation_info import (
     FieldOrModel,
@@ -28,7 +29,7 @@ def stops_managing(info: OperationInfo, other: OperationInfo) -> bool:
     operation = info.operation
     if not isinstance(operation, AlterModelOptions) or info.model != other.model:
         return False
-    return not operation.options.get("managed", True)
+    return not is_managed(operation.options)
 
 
 def changes_managed(
@@ -39,8 +40,7 @@ def changes_managed(
         operation, model = info.operation, info.model
         if not (isinstance(operation, AlterModelOptions) and model and model in models):
             continue
-        is_managed = bool(operation.options.get("managed", True))
-        if is_managed != _was_managed(graph, migration, model):
+        if is_managed(operation.options) != _was_managed(graph, migration, model):
             return True
     return False
 
@@ -61,5 +61,5 @@ def _was_managed(graph: MigrationGraph, migration: Migration, model: ModelKey) -
             if not isinstance(operation, CreateModel | AlterModelOptions):
                 continue
             if (info.app_label, operation.name_lower) == model:
-                return bool(operation.options.get("managed", True))
+                return is_managed(operation.options)
     return True

@@ -14,8 +14,8 @@ from django.db.migrations.state import ProjectState
 from django.db.migrations.utils import resolve_relation
 
 from syzygy.analysis.columns import ColumnOrTable, find_tables_and_columns
-from syzygy.analysis.fields import find_field, get_table
-from syzygy.analysis.operation_info import analyze
+from syzygy.analysis.fields import find_field, get_table, is_managed
+from syzygy.analysis.operation_info import find_state_only_models
 from syzygy.analysis.states import ModelKey
 from syzygy.database.journal.loader import History
 from syzygy.migrate.transitional import strategies
@@ -45,7 +45,7 @@ def find_relaxed(
             # caller's error would advise running "migrate APP NAME" for this migration,
             # and that command would apply its second half.
             continue
-        for model in _find_state_only_models(migration):
+        for model in find_state_only_models(migration, CreateModel):
             state = history.get_state(migration_plan[:position])
             if model not in state.models:
                 continue
@@ -62,15 +62,6 @@ def find_relaxed(
                 yield migration, table
 
 
-def _find_state_only_models(migration: Migration) -> Iterator[ModelKey]:
-    for info in analyze(migration.operations, migration.app_label):
-        if not info.has_separate_state:
-            continue
-        for nested in info.state_operations:
-            if isinstance(nested.operation, CreateModel):
-                yield migration.app_label, nested.operation.name_lower
-
-
 def _find_added_fields(migration: Migration) -> set[ElementKey]:
     """Return the fields whose columns are dropped when a migration is unapplied."""
     return {
@@ -83,8 +74,7 @@ def _find_added_fields(migration: Migration) -> set[ElementKey]:
 def _has_model_for(table: str, state: ProjectState) -> bool:
     """Return whether a state has a managed model for a table."""
     for model, model_state in state.models.items():
-        is_managed = model_state.options.get("managed", True)
-        if is_managed and get_table(model, state.models) == table:
+        if is_managed(model_state.options) and get_table(model, state.models) == table:
             return True
     return False
 
