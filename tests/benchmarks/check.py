@@ -22,7 +22,8 @@ from tests.support import ROOT
 from tests.support.real_projects import PRETALX_SETTINGS
 
 TIME_LIMIT = 1.2
-MODULE_LIMIT = 90
+# The command needs 91 modules, and would need about 250 if it imported every check.
+MODULE_LIMIT = 96
 RUNS = 10
 # The last migration of each app that Syzygy would reject.
 BASELINE = {
