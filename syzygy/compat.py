@@ -1,4 +1,4 @@
-"""Keep the deprecated ``field_db_default_supported`` importable for 1.x projects."""
+"""Keep ``field_db_default_supported``, a deprecated django-syzygy name, importable."""
 
 from syzygy.legacy import make_getattr
 

@@ -171,8 +171,8 @@ def _loses_stage(info: OperationInfo, rewritten: Migration) -> bool:
     """Return whether the rewritten file would lose an operation's declared stage."""
     operation = info.operation
     stage = info.declared_stage
-    # The AddField from Syzygy 1.x declares itself pre-deploy. Django's AddField runs in
-    # that stage anyway, so nothing is lost.
+    # The AddField from django-syzygy declares itself pre-deploy. Django's AddField runs
+    # in that stage anyway, so nothing is lost.
     if info.added and stage is Stage.PRE_DEPLOY:
         return False
     if not any(other is operation for other in rewritten.operations):

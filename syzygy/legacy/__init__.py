@@ -1,10 +1,10 @@
-"""Backward compatibility for Syzygy 1.x. The deprecated names will be removed in 3.0.
+"""Compatibility with django-syzygy 1.x. The deprecated names will be removed in 3.0.
 
-Each module that used to define a deprecated name now provides it through a module-level
-``__getattr__`` created by :func:`make_getattr`. Type checkers assume that a module with
-a ``__getattr__`` has every attribute, even a misspelled one. To keep their names
-checked, modules that also define current names only set ``__getattr__`` when
-``TYPE_CHECKING`` is false.
+Each name can be imported from the same module as in django-syzygy, through a
+module-level ``__getattr__`` created by :func:`make_getattr`. Type checkers assume that
+a module with a ``__getattr__`` has every attribute, even a misspelled one. To keep
+their names checked, modules that also define current names only set ``__getattr__``
+when ``TYPE_CHECKING`` is false.
 """
 
 import warnings
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-# Maps each 1.x import path to the module in this package that now defines the name.
+# Maps each django-syzygy import path to the module in this package that defines it.
 _SOURCES = {
     "syzygy.autodetector.STAGE_SPLIT": "plan",
     "syzygy.compat.field_db_default_supported": "operations",
@@ -42,7 +42,7 @@ _USED_IN_MIGRATIONS = {"AddField", "PostAddField", "PreRemoveField"}
 
 
 def make_getattr(module_name: str) -> Callable[[str], Any]:
-    """Return a ``__getattr__`` that serves the names that a module had in 1.x."""
+    """Return a ``__getattr__`` that serves a module's names from django-syzygy."""
 
     def find(name: str) -> Any:
         source = _SOURCES.get(f"{module_name}.{name}")
@@ -51,7 +51,7 @@ def make_getattr(module_name: str) -> Callable[[str], Any]:
         if name not in _USED_IN_MIGRATIONS:
             message = (
                 f"{name} will be removed in Syzygy 3.0. "
-                'See "Upgrading from 1.x" in the documentation.'
+                'See "Switching from django-syzygy" in the documentation.'
             )
             warnings.warn(message, DeprecationWarning, stacklevel=2)
         module = import_module(f"{__name__}.{source}")

@@ -1,4 +1,4 @@
-"""The migration operations from Syzygy 1.x.
+"""The migration operations from django-syzygy.
 
 Migration files import them from ``syzygy.operations``, so their ``__module__`` is set
 to match.

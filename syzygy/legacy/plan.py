@@ -1,4 +1,4 @@
-"""The functions that ``syzygy.plan`` provided in Syzygy 1.x.
+"""The functions that ``syzygy.plan`` provides in django-syzygy.
 
 They determine stages purely from the operations and migrations passed to them, without
 reading migration files or the database. They raise :class:`AmbiguousStage` if no stage
@@ -18,7 +18,7 @@ from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.ordering.first_part import find_first_part
 from syzygy.stages.schedule import MigrationPlan, make_schedule
 
-STAGE_SPLIT = "__stage__"  # Unused since 2.0.
+STAGE_SPLIT = "__stage__"  # Syzygy itself doesn't use this.
 
 
 def hash_plan(plan: MigrationPlan) -> str:
@@ -67,7 +67,7 @@ def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
 
     judged_migrations = []
     for judged in judge_migrations(migrations, None):
-        # Turn off two features of make_schedule() that Syzygy 1.x didn't have:
+        # Turn off two features of make_schedule() that django-syzygy 1.x doesn't have:
         # - Splitting a migration across both stages. Clear first_part, which lists the
         #   operations that may run ahead of the rest of their migration.
         # - Unapplying a data migration before the rollout. Clear the verdict's code,

@@ -1,4 +1,4 @@
-"""Keep the deprecated ``QuorumDisolved`` importable for 1.x projects."""
+"""Keep ``QuorumDisolved``, a deprecated django-syzygy name, importable."""
 
 from syzygy.legacy import make_getattr
 

@@ -1,6 +1,6 @@
-"""The API that projects written for 1.x use.
+"""The API that projects written for django-syzygy use.
 
-The 1.x operations and quorum are tested alongside the current ones.
+Its operations and quorum are tested alongside Syzygy's own.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def test_stage_and_exceptions_keep_their_import_paths() -> None:
 def test_old_names_warn_and_are_documented(path: str) -> None:
     module, _, name = path.rpartition(".")
 
-    with pytest.warns(DeprecationWarning, match="Upgrading"):
+    with pytest.warns(DeprecationWarning, match="Switching from django-syzygy"):
         exec(f"from {module} import {name}")
 
     assert f".{name}" in (ROOT / "docs" / "api.rst").read_text()
