@@ -1,4 +1,8 @@
-"""Warn about long locks on large tables, and refuse them above the size limit."""
+"""Warn about long locks on large tables, and refuse them above the size limit.
+
+The same look at the steps shows whether MySQL will rebuild a large table in place,
+which can lose a row on some versions.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -18,7 +22,7 @@ from syzygy.migrate.preview.dry_run import (
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step
 from syzygy.stages.ordering.split import get_key
-from syzygy.utils.output import report
+from syzygy.utils.output import format_names, report
 
 _WILL_REFUSE = '"migrate" will refuse to run it without --allow-long-locks.'
 _ACCEPTING = Diagnostic(
@@ -32,15 +36,16 @@ _ACCEPTING = Diagnostic(
 
 
 class LongLockGuard:
-    """Checks a command's steps for long locks.
+    """Checks a command's steps for long locks and risky rebuilds.
 
     A step may be checked more than once, but each combination of migration and table
-    only gets one warning.
+    only gets one warning about a lock, and the command only gets one about rebuilds.
     """
 
     def __init__(self, database: Database) -> None:
         self.database = database
         self._warned_of: set[tuple[MigrationKey | None, str]] = set()
+        self._has_warned_of_rebuilds = False
 
     def check_plan(self, planner: Planner) -> None:
         """Raise ``CommandError`` if any step needs a long lock that isn't allowed.
@@ -79,7 +84,40 @@ class LongLockGuard:
                 if not keys <= self._warned_of:
                     self._warned_of |= keys
                     warnings.append(_diagnose(lock, planned.step))
+        if not self._has_warned_of_rebuilds:
+            rebuilds = diagnose_risky_rebuilds(self.database, plan)
+            self._has_warned_of_rebuilds = bool(rebuilds)
+            warnings += rebuilds
         report(warnings)
+
+
+def diagnose_risky_rebuilds(
+    database: Database, plan: Sequence[PlannedStep]
+) -> list[Diagnostic]:
+    """Return one warning if the server may lose a row while it rebuilds large tables.
+
+    That's the server's bug, but Syzygy runs rebuilds under traffic, including some that
+    Django wouldn't. It isn't an error, since some vendors have fixed the bug without
+    changing the version.
+    """
+    tables = [
+        effect.table
+        for planned in plan
+        for effect in planned.effects
+        if effect.is_large and effect.is_rebuilt_online
+    ]
+    if not (tables and database.backend.features.loses_rows_in_rebuilds):
+        return []
+    headline = "This version of MySQL can silently lose a row when it rebuilds a table."
+    reason = (
+        f"The plan rebuilds {format_names(tables)} in place. If clients are writing, "
+        "the server may leave out a row that nobody has touched (MySQL bug 115608)."
+    )
+    advice = (
+        "Upgrade the server, or run this command while nothing is writing. The bug is "
+        "fixed in MySQL 8.0.41, 8.4.4, and 9.2.0."
+    )
+    return [Diagnostic(Level.WARNING, headline, reason=reason, advice=advice)]
 
 
 def diagnose_refused_locks(plan: Sequence[PlannedStep]) -> list[Diagnostic]:

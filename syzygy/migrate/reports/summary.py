@@ -26,6 +26,7 @@ from syzygy.diagnostics.layout import count_diagnostics
 from syzygy.migrate.execution.executor import Executor
 from syzygy.migrate.execution.long_locks import (
     diagnose_postponed_locks,
+    diagnose_risky_rebuilds,
     find_postponed_locks,
 )
 from syzygy.migrate.planning.planner import Planner
@@ -113,7 +114,9 @@ class Summary:
                 self._print_outcome()
             return
         self._preview = plan.preview
-        self._print_plan(plan.steps, warnings)
+        rebuilds = diagnose_risky_rebuilds(self.planner.database, plan.steps)
+        self._report(rebuilds)
+        self._print_plan(plan.steps, [*warnings, *rebuilds])
 
     def get_json_plan(self, diagnostics: list[Diagnostic]) -> dict[str, object]:
         """Return the same information as :meth:`print_preview`, for ``json.dumps()``.
@@ -125,6 +128,7 @@ class Summary:
         with printing_to(OutputWrapper(StringIO())) as printed:
             plan = make_plan(self.planner)
         self._preview = plan.preview
+        diagnostics += diagnose_risky_rebuilds(self.planner.database, plan.steps)
         diagnostics += [*printed, *formats.diagnose_steps(plan.steps)]
         diagnostics += [*self._violating_rows, *self._postponed_warnings]
         return formats.as_json(plan.steps, self._destructive_by_postponed, diagnostics)
