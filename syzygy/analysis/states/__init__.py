@@ -35,6 +35,7 @@ from syzygy.analysis.states.binding import (
     get_state_before,
     with_own_state,
 )
+from syzygy.analysis.states.fallback import may_reduce_on
 from syzygy.analysis.states.reduced import get_model, get_models, get_models_by_key
 from syzygy.analysis.states.references import ModelKey, get_bases, model_key
 from syzygy.analysis.states.rendering import Renderer
@@ -53,6 +54,7 @@ __all__ = [
     "get_models",
     "get_models_by_key",
     "get_state_before",
+    "may_reduce_on",
     "model_key",
     "with_own_state",
 ]
