@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import sqlparse
 from django.db import connections
-from django.db.models import Field
 
 from tests.support.clusters import Clusters
 from tests.support.databases import create_database, drop_database, empty_database
@@ -25,17 +24,6 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Cache parsing, because Django reparses a SQLite table's definition every time it
 # introspects the table.
 sqlparse.parse = functools.cache(sqlparse.parse)
-
-
-@pytest.fixture(autouse=True)
-def _undo_patch_of_fields() -> None:
-    """Remove the method that django-tasks adds to ``Field`` when it's imported.
-
-    On Django 5.2, any rehearsal imports that package. Syzygy would then treat every
-    relation as custom, and render more models for the rest of the tests.
-    """
-    if "__class_getitem__" in vars(Field):
-        delattr(Field, "__class_getitem__")
 
 
 @pytest.fixture(scope="session")

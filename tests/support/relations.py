@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 from django.db import connection, migrations, models
 from django.db.models import CASCADE, ForeignKey, OneToOneField
+from django.db.models.options import Options
 from django.db.models.signals import class_prepared
 
 
@@ -42,3 +44,25 @@ def watching_renders() -> Iterator[list[tuple[str, bool]]]:
         yield renders
     finally:
         class_prepared.disconnect(receive)
+
+
+def count_rendered_models(action: Callable[[], object]) -> int:
+    """Call ``action``, and return how many "shop" model classes it builds.
+
+    Unlike ``watching_renders()``, this doesn't affect the result: Syzygy renders more
+    models if it finds a ``class_prepared`` receiver.
+    """
+    with patch.object(
+        Options, "__init__", autospec=True, side_effect=Options.__init__
+    ) as create_options:
+        action()
+    app_labels = [call.args[0].app_label for call in create_options.call_args_list]
+    return app_labels.count("shop")
+
+
+def print_models(apps: Any, editor: Any) -> None:
+    """Print the fields and managers of each model that a ``RunPython`` gets."""
+    for model in sorted(apps.get_models(), key=lambda model: model._meta.label):
+        fields = sorted(field.name for field in model._meta.get_fields())
+        managers = [type(manager).__name__ for manager in model._meta.managers]
+        print(model._meta.label, fields, managers)  # noqa: T201

@@ -10,13 +10,20 @@ import json
 from pathlib import Path
 from textwrap import dedent
 
+import pytest
 from django.conf import settings
+from django.db import migrations
+from django.db.models import IntegerField
 
 from tests.support import ROOT
+from tests.support.books import Books
+from tests.support.databases import empty_database
 from tests.support.example_shop import Shop, follow_page, succeed
 from tests.support.marks import only_postgresql
 from tests.support.plugin import require_module
 from tests.support.processes import ForkServer
+from tests.support.relations import create, link_to, print_models
+from tests.support.schema import schema
 from tests.support.sql import query
 
 # Most of the packages only support PostgreSQL.
@@ -254,3 +261,79 @@ def test_third_party_fields_and_triggers_survive_a_deployment_and_its_rollback(
     assert_releases_work("fresh", "old")
     succeed(shop, f"migrate --rollback-to {old}")
     assert_releases_work("old")
+
+
+# A script that runs the code in its first argument, and then creates a database: either
+# "default" with Syzygy, or "other" with plain Django. Its last line of output is the
+# number of models that were rendered.
+LOAD_PACKAGE_AND_MIGRATE = """
+import sys
+import django
+from django.core.management import call_command
+django.setup()
+from tests.support.books import migrate_with_django
+from tests.support.relations import count_rendered_models
+
+def migrate_with_syzygy():
+    call_command("migrate", verbosity=0)
+
+_, loading_code, migrator = sys.argv
+exec(loading_code)
+migrate = {"syzygy": migrate_with_syzygy, "django": migrate_with_django}[migrator]
+print(count_rendered_models(migrate))
+"""
+
+
+def migrate_in_new_process(
+    books: Books, loading_code: str, migrator: str
+) -> tuple[list[str], int]:
+    """Return the lines that the migrations print, and how many models are rendered."""
+    script = books.project.folder / "load_package_and_migrate.py"
+    script.write_text(LOAD_PACKAGE_AND_MIGRATE)
+    result = books.project.run(
+        loading_code, migrator, script=str(script), SYZYGY_TEST_APPS="syzygy tests.shop"
+    )
+    assert result.returncode == 0, result.stderr
+    *lines, count = result.stdout.splitlines()
+    return lines, int(count)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("package", "loading_code"),
+    [
+        ("django_stubs_ext", "import django_stubs_ext; django_stubs_ext.monkeypatch()"),
+        ("django_tasks", "import django_tasks"),
+        ("model_utils", "import model_utils.models"),
+        ("djmoney", "import djmoney.models.fields"),
+    ],
+    ids=["django-stubs-ext", "django-tasks", "django-model-utils", "django-money"],
+)
+def test_unused_package_does_not_make_migrate_render_more_models(
+    books: Books, package: str, loading_code: str
+) -> None:
+    """Loading each package patches ``Field`` or connects to ``class_prepared``.
+
+    That affects the whole process, so each command gets its own.
+    """
+    require_module(package)
+    books.add(
+        create("Author"),
+        create("Book", author=link_to("Author")),
+        create("Review", book=link_to("Book")),
+        create("Prize", author=link_to("Author")),
+        create("Shelf", book=link_to("Book")),
+    )
+    # This only needs Review and Book's key. All of Book would need Author too.
+    books.add(migrations.AddField("Review", "stars", IntegerField(null=True)))
+    books.add(migrations.RunPython(print_models))
+    _, usual_count = migrate_in_new_process(books, "", "syzygy")
+    empty_database("default")
+
+    models, count = migrate_in_new_process(books, loading_code, "syzygy")
+
+    assert count == usual_count > 0
+    djangos_models, _ = migrate_in_new_process(books, loading_code, "django")
+    assert "shop.Review ['book', 'id', 'stars'] ['Manager']" in models
+    assert models == djangos_models
+    assert schema() == schema("other")
