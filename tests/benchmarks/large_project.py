@@ -1,10 +1,16 @@
 """Compare Syzygy's speed with plain Django's on a project with many related models.
 
     tox run -e benchmark-large-project
+    tox run -e benchmark-large-project -- --no-reduced-states
 
-As in a real application, the models form one connected graph. The figures are CPU
-seconds, except for how long a client waits to read the first altered table. The exit
-status is 1 if a figure exceeds its limit.
+As in a real application, the models form one connected graph. Each line shows CPU time
+and peak memory, with Syzygy's figure first. The benchmark also reports how long a
+client waits to read the first altered table. The exit status is 1 if a figure exceeds
+its limit.
+
+--no-reduced-states shows what Syzygy costs when it has to render every model, as it
+does with django-pgtrigger or an untested version of Django. In that case, only the new
+database and the client's wait have limits.
 
 Two of the limits allow for variation between runs. Migrating a new database took 0.24
 to 0.27 times as long as with Django. With nothing to apply, it took 1.04 to 1.28 times
@@ -17,7 +23,6 @@ as that would run SQL that was written for an earlier state of the database.
 
 import argparse
 import os
-import resource
 import subprocess
 import sys
 import time
@@ -25,9 +30,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Event
+from typing import NamedTuple
 from unittest import mock
 from uuid import uuid4
 
@@ -39,6 +46,18 @@ from tests.support.servers import database_server
 HISTORY_LENGTH = 200
 FIELDS_PER_MODEL = 12
 LONGEST_WAIT = 0.3  # Seconds.
+# The limits on CPU time, as multiples of Django's.
+TIME_LIMITS = {
+    "A new database": 0.33,
+    "Nothing to do": 1.4,
+    "check_migrations / new database": 1.0,
+    "rehearse / new database": 1.0,
+    "A deployment, both stages": 1.5,  # A third above the ratio that was measured.
+    "Custom operations": 1.0,
+}
+TIME_LIMITS_WITHOUT_REDUCED_STATES = {"A new database": 1.4}
+# The limits on peak memory, which apply with or without reduced states.
+MEMORY_LIMITS = {"A new database": 1.25}
 
 SETTINGS = """
 import os
@@ -49,6 +68,7 @@ if copy := os.environ.get("BENCHMARK_DATABASE"):
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = [*{apps}, "django.contrib.auth", "django.contrib.contenttypes", "shop"]
 MIGRATION_STAGES_BASELINE = {baseline}
+MIGRATION_REDUCED_STATES = {reduced_states}
 """
 MODEL = """
 class Thing{number}(models.Model):
@@ -77,12 +97,20 @@ class Migration(migrations.Migration):
 """
 
 
+class Usage(NamedTuple):
+    """The CPU time and peak memory of one or more commands."""
+
+    seconds: float
+    megabytes: float
+
+
 @dataclass
 class LargeProject:
     """An app, and a database of its own."""
 
     folder: Path
     database: str
+    reduced_states: bool
     last_migration: int = 1
     # Of a reader during deploy(), in seconds.
     longest_wait: float = 0
@@ -90,7 +118,12 @@ class LargeProject:
     def write_first_release(self, apps: list[str], model_count: int) -> None:
         database = settings.DATABASES["default"] | {"NAME": self.database}
         baseline = {"shop": f"{HISTORY_LENGTH + 1:04}_step"}
-        text = SETTINGS.format(database=database, apps=apps, baseline=baseline)
+        text = SETTINGS.format(
+            database=database,
+            apps=apps,
+            baseline=baseline,
+            reduced_states=self.reduced_states,
+        )
         (self.folder / "shop" / "migrations").mkdir(parents=True)
         (self.folder / "shop" / "migrations" / "__init__.py").touch()
         (self.folder / "settings.py").write_text(text)
@@ -151,7 +184,7 @@ class LargeProject:
             cursor.execute("INSERT INTO shop_hub SELECT generate_series(1, 50000)")
             cursor.execute("ANALYZE")
 
-    def migrate(self) -> float:
+    def migrate(self) -> Usage:
         return self.measure("migrate")
 
     @contextmanager
@@ -164,20 +197,23 @@ class LargeProject:
         ):
             yield name
 
-    def migrate_copy(self) -> float:
-        """Migrate a copy of the database, and return the seconds of CPU."""
+    def migrate_copy(self) -> Usage:
+        """Migrate a copy of the database."""
         with self.using_copy():
             return self.migrate()
 
-    def deploy(self, *commands: str) -> float:
-        """Run commands on a copy of the database, and return their seconds of CPU."""
+    def deploy(self, *commands: str) -> Usage:
+        """Run commands on a copy of the database, and return their combined usage."""
         with self.using_copy() as database, reading(database) as waits:
-            seconds = sum(self.measure(command) for command in commands)
+            usages = [self.measure(command) for command in commands]
         self.longest_wait = max(self.longest_wait, *waits)
-        return seconds
+        return Usage(
+            seconds=sum(usage.seconds for usage in usages),
+            megabytes=max(usage.megabytes for usage in usages),
+        )
 
-    def measure(self, command: str) -> float:
-        """Run a management command, and return its seconds of CPU."""
+    def measure(self, command: str) -> Usage:
+        """Run a management command, and return what it used."""
         environment = {
             **os.environ,
             "DJANGO_SETTINGS_MODULE": "settings",
@@ -185,20 +221,22 @@ class LargeProject:
             "PYTHONPYCACHEPREFIX": str(self.folder.parent / "cache"),
             "PYTHONDONTWRITEBYTECODE": "",
         }
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        result = subprocess.run(
+        with subprocess.Popen(
             [sys.executable, "-m", "django", *command.split()],
             cwd=self.folder,
             env=environment,
-            capture_output=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             text=True,
-            check=False,
-        )
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
+        ) as process:
+            assert process.stdout
+            output = process.stdout.read()
+            # Avoid getrusage(), whose peak memory is that of the largest child so far.
+            _, status, usage = os.wait4(process.pid, 0)
         # The models lag behind the migrations, which two of the commands report.
-        if result.returncode and "missing-migration" not in result.stdout:
-            sys.exit(f"{command} has failed:\n{result.stdout}{result.stderr}")
-        return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+        if status and "missing-migration" not in output:
+            sys.exit(f"{command} has failed:\n{output}")
+        return Usage(usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 1024)
 
 
 @contextmanager
@@ -225,65 +263,73 @@ def reading(database: str) -> Iterator[list[float]]:
 
 @contextmanager
 def creating_project(
-    folder: Path, apps: list[str], model_count: int
+    folder: Path, apps: list[str], model_count: int, *, reduced_states: bool
 ) -> Iterator[LargeProject]:
     """Provide a project that has its first migration, and an empty database."""
     database = f"benchmark_{uuid4().hex}"
     with temporary_database(database):
-        project = LargeProject(folder / database, database)
+        project = LargeProject(folder / database, database, reduced_states)
         project.write_first_release(apps, model_count)
         yield project
 
 
 def measure_in_turns(
-    measure_own: Callable[[], float], measure_plain: Callable[[], float], runs: int
-) -> tuple[float, float]:
-    """Return the least seconds of each side.
+    measure_own: Callable[[], Usage], measure_plain: Callable[[], Usage], runs: int
+) -> tuple[Usage, Usage]:
+    """Return the fastest run of each side.
 
     The runs alternate, because the speed of a machine varies from minute to minute.
     """
-    own_seconds, plain_seconds = [], []
+    own_runs, plain_runs = [], []
     for _ in range(runs):
-        own_seconds.append(measure_own())
-        plain_seconds.append(measure_plain())
-    return min(own_seconds), min(plain_seconds)
+        own_runs.append(measure_own())
+        plain_runs.append(measure_plain())
+    return min(own_runs), min(plain_runs)
 
 
-def report(title: str, seconds: float, plain_seconds: float, *, limit: float) -> bool:
-    """Print the ratio of two durations, and return whether it is within its limit."""
-    ratio = seconds / plain_seconds
-    sys.stdout.write(
-        f"{title:32} {seconds:5.1f} s / {plain_seconds:5.1f} s = {ratio:.2f} "
-        f"(limit {limit})\n"
-    )
+def format_ratio(own: float, plain: float, unit: str, limit: float | None) -> str:
+    text = f"{own:6.1f} {unit} / {plain:5.1f} {unit} = {own / plain:.2f}"
+    return text if limit is None else f"{text} (limit {limit})"
+
+
+def report(title: str, own: Usage, plain: Usage, time_limits: dict[str, float]) -> bool:
+    """Print the ratios of time and memory, and return whether they're within limits."""
+    time_limit, memory_limit = time_limits.get(title), MEMORY_LIMITS.get(title)
+    seconds = format_ratio(own.seconds, plain.seconds, "s", time_limit)
+    megabytes = format_ratio(own.megabytes, plain.megabytes, "MB", memory_limit)
+    sys.stdout.write(f"{title:32} {seconds:39} {megabytes}\n")
     sys.stdout.flush()
-    return ratio <= limit
+    if time_limit and own.seconds > time_limit * plain.seconds:
+        return False
+    return not memory_limit or own.megabytes <= memory_limit * plain.megabytes
 
 
 def compare_history(
-    own: LargeProject, plain: LargeProject, model_count: int
+    own: LargeProject,
+    plain: LargeProject,
+    model_count: int,
+    time_limits: dict[str, float],
 ) -> Iterator[bool]:
     """Create a database and deploy to it. Yield whether each limit is kept."""
     for project in (own, plain):
         project.write_history(model_count)
     own_new, plain_new = measure_in_turns(own.migrate, plain.migrate, runs=1)
-    yield report("A new database", own_new, plain_new, limit=0.33)
-    seconds = measure_in_turns(own.migrate, plain.migrate, runs=15)
-    yield report("Nothing to do", *seconds, limit=1.4)
+    yield report("A new database", own_new, plain_new, time_limits)
+    usages = measure_in_turns(own.migrate, plain.migrate, runs=15)
+    yield report("Nothing to do", *usages, time_limits)
 
     for project in (own, plain):
         project.insert_rows()
         project.write_second_release()
     for command in ("check_migrations", "rehearse"):
         title = f"{command} / new database"
-        yield report(title, own.measure(command), plain_new, limit=1.0)
-    seconds = measure_in_turns(
+        yield report(title, own.measure(command), plain_new, time_limits)
+    usages = measure_in_turns(
         lambda: own.deploy("migrate --pre-deploy", "migrate"),
         lambda: plain.deploy("migrate"),
         runs=3,
     )
-    # A third above the ratio that was measured.
-    yield report("A deployment, both stages", *seconds, limit=1.5)
+    yield report("A deployment, both stages", *usages, time_limits)
     sys.stdout.write(
         f"A reader's longest wait: {own.longest_wait:.2f} s (limit {LONGEST_WAIT} s), "
         f"and {plain.longest_wait:.2f} s without Syzygy\n"
@@ -291,31 +337,42 @@ def compare_history(
     yield own.longest_wait <= LONGEST_WAIT
 
 
-def compare_custom_operations(own: LargeProject, plain: LargeProject) -> bool:
+def compare_custom_operations(
+    own: LargeProject, plain: LargeProject, time_limits: dict[str, float]
+) -> bool:
     """Create a database, with a custom operation in each migration."""
     for project in (own, plain):
         project.write_custom_operations()
-    seconds = measure_in_turns(own.migrate_copy, plain.migrate_copy, runs=3)
-    return report("Custom operations", *seconds, limit=1.0)
+    usages = measure_in_turns(own.migrate_copy, plain.migrate_copy, runs=3)
+    return report("Custom operations", *usages, time_limits)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--models", type=int, default=120)
-    count = parser.parse_args().models
+    parser.add_argument(
+        "--no-reduced-states",
+        action="store_false",
+        dest="reduced_states",
+        help="Set MIGRATION_REDUCED_STATES = False.",
+    )
+    options = parser.parse_args()
     if settings.VENDOR != "postgresql":
         parser.error("Set SYZYGY_TEST_DB to postgresql.")
+    limits = (
+        TIME_LIMITS if options.reduced_states else TIME_LIMITS_WITHOUT_REDUCED_STATES
+    )
     with database_server(), TemporaryDirectory() as name:
-        with (
-            creating_project(Path(name), ["syzygy"], count) as own,
-            creating_project(Path(name), [], count) as plain,
-        ):
-            limits_kept = list(compare_history(own, plain, count))
-        with (
-            creating_project(Path(name), ["syzygy"], count) as own,
-            creating_project(Path(name), [], count) as plain,
-        ):
-            limits_kept.append(compare_custom_operations(own, plain))
+        creating = partial(
+            creating_project,
+            Path(name),
+            model_count=options.models,
+            reduced_states=options.reduced_states,
+        )
+        with creating(["syzygy"]) as own, creating([]) as plain:
+            limits_kept = list(compare_history(own, plain, options.models, limits))
+        with creating(["syzygy"]) as own, creating([]) as plain:
+            limits_kept.append(compare_custom_operations(own, plain, limits))
     return 0 if all(limits_kept) else 1
 
 
