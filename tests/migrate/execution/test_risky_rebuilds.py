@@ -136,7 +136,8 @@ def test_table_that_grows_during_the_command_is_reported_before_its_rebuild(
     books.insert(title="Emma", pages=474)
     monkeypatch.setattr(base, "LARGE_TABLE_BYTES", 100_000)
     double_rows = "INSERT INTO shop_book (title, pages) SELECT 'a', 1 FROM shop_book"
-    books.add(migrations.RunSQL([double_rows] * 13 + ["ANALYZE TABLE shop_book"], ""))
+    fill_table = (double_rows,) * 13 + ("ANALYZE TABLE shop_book",)
+    books.add(migrations.RunSQL(fill_table, reverse_sql=""))
     books.add(migrations.AlterField("Book", "pages", IntegerField(null=True)))
 
     output = migrate()
