@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
+from threading import Event
 from typing import Any
 from uuid import uuid4
 
@@ -274,6 +276,162 @@ def test_function_reads_the_row_of_a_parent_model_under_a_lock(books: Books) -> 
     migrate()
 
     assert column("n") == [0]
+
+
+@contextmanager
+def client_commits_during(pattern: str, *statements: str) -> Iterator[None]:
+    """Run a client's statements before a query, and commit once the query is waiting.
+
+    A real client only has a few milliseconds to commit in the middle of a query.
+    """
+    is_over = Event()
+    find_waiting = (
+        "SELECT 1 FROM pg_locks "
+        "WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+    )
+    with other_session() as client, ThreadPoolExecutor() as pool:
+
+        def commit() -> None:
+            wait_until(lambda: is_over.is_set() or client(find_waiting))
+            client("COMMIT")
+
+        def write() -> None:
+            for statement in statements:
+                client(statement)
+            execute("SET LOCAL lock_timeout = '60s'")
+            pool.submit(commit)
+
+        try:
+            with before_statement(pattern, write):
+                yield
+        finally:
+            is_over.set()
+
+
+def price_in_cents(novel: Any) -> int:
+    return int(novel.price * 100)
+
+
+def deploy_two_novels_without_cents(books: Books) -> None:
+    """Both have a price of 1, which is stored in the table of their parent, Book."""
+    books.deploy("'Emma', 1", "'Persuasion', 1", price=IntegerField())
+    link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
+    fields: Any = [("book_ptr", link), ("cents", IntegerField(null=True))]
+    books.add(migrations.CreateModel("Novel", fields, bases=("shop.book",)))
+    migrate()
+    execute("INSERT INTO shop_novel VALUES (1, NULL), (2, NULL)")
+
+
+@only_postgresql
+def test_function_sees_a_clients_write_to_a_parent_model(books: Books) -> None:
+    deploy_two_novels_without_cents(books)
+    books.add(
+        Backfill("Novel", "cents", from_row=price_in_cents, where=Q()), atomic=False
+    )
+
+    with client_commits_during(
+        "SELECT .*shop_novel.* FOR NO KEY UPDATE",
+        "BEGIN",
+        "UPDATE shop_book SET price = 2 WHERE id = 1",
+        "UPDATE shop_novel SET cents = 200 WHERE book_ptr_id = 1",
+    ):
+        migrate()
+
+    assert query("SELECT * FROM shop_novel ORDER BY 1") == [(1, 200), (2, 100)]
+
+
+@only_postgresql
+def test_row_that_starts_to_match_after_the_lock_is_not_overwritten(
+    books: Books,
+) -> None:
+    """A client saves novel 3 twice: before the locked rows are read, and meanwhile."""
+    deploy_two_novels_without_cents(books)
+    execute("UPDATE shop_novel SET cents = 0")
+    execute("INSERT INTO shop_book (title, price) VALUES ('Sanditon', 1)")
+    execute("INSERT INTO shop_novel VALUES (3, NULL)")
+    has_cents = Q(cents__isnull=False)
+    books.add(
+        Backfill("Novel", "cents", from_row=price_in_cents, where=has_cents),
+        atomic=False,
+    )
+
+    with client_commits_during(
+        "SELECT .*title.* FOR NO KEY UPDATE",
+        "UPDATE shop_novel SET cents = 100 WHERE book_ptr_id = 3",
+        "BEGIN",
+        "UPDATE shop_book SET price = 2 WHERE id = 3",
+        "UPDATE shop_novel SET cents = 200 WHERE book_ptr_id = 3",
+    ):
+        migrate()
+
+    assert query("SELECT cents FROM shop_novel ORDER BY 1") == [(100,), (100,), (200,)]
+
+
+@only_postgresql
+def test_row_that_a_client_excludes_through_a_join_is_not_overwritten(
+    books: Books,
+) -> None:
+    """Books 2 and 3 have drafts as prequels, until a client publishes book 1."""
+    books.deploy(
+        n=IntegerField(null=True), prequel=ForeignKey("shop.Book", CASCADE, null=True)
+    )
+    books.insert(title="draft")
+    books.insert(title="draft", prequel_id=1)
+    books.insert(title="draft", prequel_id=2)
+    follows_draft = Q(prequel__title="draft")
+    books.add(Backfill("Book", "n", from_row=seven, where=follows_draft), atomic=False)
+
+    with client_commits_during(
+        "SELECT .*shop_book.* FOR NO KEY UPDATE",
+        "BEGIN",
+        "UPDATE shop_book SET title = 'Emma' WHERE id = 1",
+        "UPDATE shop_book SET n = 1 WHERE id = 2",
+    ):
+        migrate()
+
+    assert column("n") == [None, 1, 7]
+
+
+def make_both_novels_sagas(books: Books) -> None:
+    link = OneToOneField("shop.Novel", CASCADE, parent_link=True, primary_key=True)
+    books.add(
+        migrations.CreateModel("Saga", [("novel_ptr", link)], bases=("shop.novel",))
+    )
+    migrate()
+    execute("INSERT INTO shop_saga VALUES (1), (2)")
+
+
+@pytest.mark.parametrize("model_name", ["Novel", "Saga"])
+def test_function_fills_a_child_or_grandchild_from_its_parent(
+    books: Books, model_name: str
+) -> None:
+    deploy_two_novels_without_cents(books)
+    make_both_novels_sagas(books)
+    books.add(Backfill(model_name, "cents", from_row=price_in_cents), atomic=False)
+
+    migrate()
+
+    assert query("SELECT cents FROM shop_novel") == [(100,), (100,)]
+
+
+@only_postgresql
+def test_function_sees_a_write_that_leaves_the_childs_table_alone(books: Books) -> None:
+    """The backfill is on Saga, but the client saves the row as a Novel."""
+    deploy_two_novels_without_cents(books)
+    make_both_novels_sagas(books)
+    books.add(
+        Backfill("Saga", "cents", from_row=price_in_cents, where=Q()), atomic=False
+    )
+
+    with client_commits_during(
+        "SELECT .*shop_saga.* FOR NO KEY UPDATE",
+        "BEGIN",
+        "UPDATE shop_book SET price = 2 WHERE id = 1",
+        "UPDATE shop_novel SET cents = 200 WHERE book_ptr_id = 1",
+    ):
+        migrate()
+
+    assert query("SELECT * FROM shop_novel ORDER BY 1") == [(1, 200), (2, 100)]
 
 
 @only_servers
