@@ -124,7 +124,7 @@ def test_rebuild_of_a_new_models_column_is_refused(books: Books) -> None:
     ],
 )
 def test_rebuild_of_a_new_table_is_refused_despite_a_declared_stage(
-    books: Books, statements: list[str]
+    books: Books, statements: list[Any]
 ) -> None:
     books.deploy()
     books.add(CREATE_VISIT)
