@@ -40,7 +40,7 @@ from tests.support.commands import migrate, refusal, roll_out
 from tests.support.fields import char, money
 from tests.support.interference import before
 from tests.support.marks import both_pipelines, only_mysql, only_postgresql
-from tests.support.rollbacks import old_release
+from tests.support.rollbacks import old_release, without
 from tests.support.schema import schema
 from tests.support.sql import (
     column,
@@ -443,6 +443,29 @@ def test_stale_values_of_a_rolled_back_release_are_replaced_as_advised(
 
     roll_out()
     assert column("b") == ["42", "7", None]
+
+
+def test_stale_value_that_the_old_release_erased_is_replaced_as_advised(
+    books: Books,
+) -> None:
+    """Only a NULL differs, just as it would if a rollback had failed to refill a."""
+    books.deploy("'x', 5", "'y', 7", a=IntegerField(null=True))
+    books.add(migrations.AddField("Book", "b", IntegerField(null=True)))
+    books.add(
+        ConvertFields("Book", {"b": F("a")}, {"a": F("b")}),
+        migrations.RemoveField("Book", "a"),
+    )
+    migrate("--pre-deploy")
+    with without(books, "shop.0002_step", "shop.0003_step"):
+        migrate("--rollback-to", old_release())
+    execute("UPDATE shop_book SET a = NULL WHERE a = 7")
+
+    with pytest.raises(CommandError, match="wrote those NULLs, update b to match"):
+        migrate("--pre-deploy")
+
+    execute("UPDATE shop_book SET b = NULL WHERE a IS NULL")
+    roll_out()
+    assert column("b") == [5, None]
 
 
 def test_release_is_deployed_again_after_an_interrupted_rollback(books: Books) -> None:

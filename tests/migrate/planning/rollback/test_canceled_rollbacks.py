@@ -1,15 +1,21 @@
 """A forward ``migrate`` that cancels a rollback says how to start it again."""
 
 import shlex
+from typing import Any
 
 import pytest
 from django.db import migrations, models
+from django.db.migrations.operations.base import Operation
+from django.db.models import F
+from django.db.models.functions import Coalesce
 from django.test import override_settings
 
 from syzygy import Stage
-from tests.support.books import Books
+from syzygy.operations import ConvertFields
+from tests.support.books import Books, rename_by_conversion
 from tests.support.commands import migrate, read_status, roll_out, run
-from tests.support.diagnostics import read_warnings, refused_with
+from tests.support.diagnostics import find_statements, read_warnings, refused_with
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute
 
@@ -213,3 +219,135 @@ def test_printed_commands_keep_the_database_the_label_and_fake(books: Books) -> 
     assert first == ["migrate", "--pre-deploy", *arguments]
     assert second == ["migrate", *arguments]
     assert schema("other") == schema()
+
+
+def test_canceling_repeats_a_copy_from_the_restored_column(books: Books) -> None:
+    """The warning says to back up "cents" before canceling, and this is why."""
+    books.deploy("'Emma', 5", price=models.IntegerField(default=0))
+    books.add(migrations.AddField("Book", "cents", models.IntegerField(null=True)))
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET cents = price * 100", reverse_sql=""),
+        stage=Stage.POST_DEPLOY,
+    )
+    books.add(migrations.RemoveField("Book", "price"))
+    migrate()
+
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert "Back up the values before you finish or cancel" in read_warnings(output)
+    assert column("cents") == [500]
+
+    migrate()
+    assert column("cents") == [0]
+
+
+def convert_then_fail_to_roll_back(
+    books: Books, *conversion: Operation, **attributes: Any
+) -> None:
+    """Deploy a conversion, and start a rollback that fails just after unapplying it.
+
+    That brings the old column back, but doesn't fill it. The rollback keeps failing
+    until there's a table named "missing".
+    """
+    books.add(migrations.RunSQL("", "DELETE FROM missing"), stage=Stage.POST_DEPLOY)
+    books.add(*conversion, **attributes)
+    roll_out()
+    run("migrate", "--pre-deploy", "--rollback-to", old_release(), status=1)
+
+
+def test_failed_rollback_of_a_conversion_is_canceled_as_advised(books: Books) -> None:
+    books.deploy("'Emma', 474", pages=models.IntegerField(null=True))
+    total = models.IntegerField(null=True)
+    convert_then_fail_to_roll_back(
+        books, *rename_by_conversion("pages", "total", total)
+    )
+    execute("UPDATE shop_book SET total = 475")
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert 'cancel it by running "migrate" without --pre-deploy' in error
+    assert find_statements(error) == []
+
+    execute("INSERT INTO shop_book (title, total) VALUES ('Kim', 368)")
+    migrate()
+    assert column("total") == [475, 368]
+    assert read_status()["temporary"] == []
+
+
+def test_failed_rollback_of_a_conversion_is_repeated_as_advised(books: Books) -> None:
+    books.deploy("'Emma', 474", pages=models.IntegerField(null=True))
+    old_name = read_status()["release"]["name"]
+    total = models.IntegerField(null=True)
+    convert_then_fail_to_roll_back(
+        books, *rename_by_conversion("pages", "total", total)
+    )
+
+    assert "repeat the rollback" in run("migrate", "--pre-deploy", status=1)
+
+    execute("CREATE TABLE missing (id integer)")
+    migrate("--pre-deploy", "--rollback-to", old_name)
+    execute("INSERT INTO shop_book (title, total) VALUES ('New release', 1)")
+    execute("INSERT INTO shop_book (title, pages) VALUES ('Old release', 2)")
+    migrate("--rollback-to", old_name)
+    assert column("pages") == [474, 1, 2]
+
+
+def test_no_update_is_advised_although_the_triggers_have_filled_some_old_values(
+    books: Books,
+) -> None:
+    """The first attempt to cancel creates the sync triggers before it fails."""
+    books.deploy("'Emma', 474", pages=models.IntegerField(null=True))
+    total = models.IntegerField(null=True)
+    convert_then_fail_to_roll_back(
+        books, *rename_by_conversion("pages", "total", total)
+    )
+    run("migrate", "--pre-deploy", status=1)
+    execute("INSERT INTO shop_book (title, total) VALUES ('Kim', 368)")
+    assert column("pages") == [None, 368]
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "Every affected row has NULL in pages." in error
+    assert find_statements(error) == []
+
+
+def test_no_update_is_advised_that_would_compute_a_value_from_null(
+    books: Books,
+) -> None:
+    """The UPDATE would set the required "total" to 0 in every row."""
+    books.deploy("'Emma', 474", pages=models.IntegerField(default=0))
+    convert_then_fail_to_roll_back(
+        books,
+        migrations.AddField("Book", "total", models.IntegerField(default=0)),
+        ConvertFields("Book", {"total": Coalesce("pages", 0)}, {"pages": F("total")}),
+        migrations.RemoveField("Book", "pages"),
+        ignore="lossy-conversion",
+    )
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "Every affected row has NULL in pages." in error
+    assert find_statements(error) == []
+
+    migrate()
+    assert column("total") == [474]
+
+
+def test_failed_rollback_of_a_required_field_is_canceled_without_pre_deploy(
+    books: Books,
+) -> None:
+    """The restored column holds NULL rather than the default, so the trial fails."""
+    books.deploy("'Emma', 474", pages=models.IntegerField(default=0))
+    total = models.IntegerField(default=0)
+    convert_then_fail_to_roll_back(
+        books, *rename_by_conversion("pages", "total", total)
+    )
+    assert column("pages") == [None]
+
+    with refused_with("rejected-row") as raised:
+        migrate("--pre-deploy")
+
+    assert find_statements(str(raised.value)) == []
+
+    migrate()
+    assert column("total") == [474]
