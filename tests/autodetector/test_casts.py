@@ -17,6 +17,7 @@ from tests.support.books import Books
 from tests.support.casts import change_type
 from tests.support.commands import migrate, roll_out, run
 from tests.support.fields import char, money
+from tests.support.makemigrations import make
 from tests.support.marks import both_pipelines
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
@@ -372,3 +373,55 @@ def test_generated_cast_is_rolled_back_although_its_field_has_a_default(
 
     assert column("a") == values
     assert schema() == before
+
+
+@pytest.mark.parametrize("taken", [["a_before"], ["a_before", "a_before_conversion"]])
+def test_converted_field_does_not_take_the_name_of_another_field(
+    books: Books, taken: list[str]
+) -> None:
+    others = {name: models.IntegerField(default=0) for name in taken}
+    books.deploy(options=None, a=models.IntegerField(default=0), **others)
+    books.insert(title="", a=1, **dict.fromkeys(taken, 77))
+
+    change_type(char(default=""), db_column="b")
+    roll_out()
+
+    state = MigrationLoader(None).project_state()
+    assert set(state.models["shop", "book"].fields) == {"id", "title", "a", *taken}
+    assert column("b") == ["1"]
+    assert column("a_before") == [77]
+
+
+def test_converted_field_does_not_take_the_name_of_a_new_field(books: Books) -> None:
+    books.deploy("'', 1", a=models.IntegerField(default=0))
+    state = MigrationLoader(None).project_state()
+    fields = state.models["shop", "book"].fields
+    fields["a"] = char(default="", db_column="b")
+    fields["a_before"] = models.IntegerField(default=77)
+
+    make(books.project, state)
+    roll_out()
+
+    assert "No changes detected" in make(books.project, state)
+    assert column("b") == ["1"]
+    assert column("a_before") == [77]
+
+
+def test_converted_field_does_not_take_the_name_of_a_removed_field(
+    books: Books,
+) -> None:
+    number = models.IntegerField(default=0)
+    books.deploy("'', 1, 77", a=number, a_before=number)
+    state = MigrationLoader(None).project_state()
+    fields = state.models["shop", "book"].fields
+    fields["a"] = char(default="", db_column="b")
+    del fields["a_before"]
+
+    make(books.project, state)
+    roll_out()
+    assert column("b") == ["1"]
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
+    assert column("a") == [1]
+    assert schema() == schema("other")
