@@ -18,7 +18,13 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import DatabaseError, OperationalError, connection, migrations
+from django.db import (
+    DatabaseError,
+    IntegrityError,
+    OperationalError,
+    connection,
+    migrations,
+)
 from django.db.backends.signals import connection_created
 from django.db.models import (
     CASCADE,
@@ -47,10 +53,10 @@ from syzygy.database.backends.mysql.probe import Prober
 from syzygy.database.backends.mysql.probe_fallback import runs_online
 from syzygy.database.backends.statements import Statement
 from tests.support.books import Books, rename_by_conversion
-from tests.support.commands import migrate, roll_out
+from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char, refer
-from tests.support.interference import before, cancel, client
+from tests.support.interference import before, cancel, client, other_session
 from tests.support.logins import as_user
 from tests.support.marks import (
     both_pipelines,
@@ -69,7 +75,7 @@ from tests.support.planned import (
 from tests.support.processes import wait_until
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sql import applied, column, execute, query
+from tests.support.sql import applied, column, execute, query, run_advised_sql
 
 pytestmark = only_mysql
 
@@ -681,6 +687,84 @@ def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(
     assert addition.endswith("NULL, ALGORITHM=INSTANT")
     assert index.endswith("(`stock`) ALGORITHM=INPLACE LOCK=NONE")
     assert relation.endswith(", ALGORITHM=INPLACE, LOCK=NONE")
+    books.assert_same_as_django()
+
+
+def test_rebuild_that_clients_keep_failing_is_run_by_hand_as_documented(
+    books: Books, settings: Any
+) -> None:
+    """The error is simulated, since a client would have to hit the short rebuild."""
+
+    def fail() -> None:
+        raise IntegrityError(1062, "Duplicate entry '1' for key 'shop_book.serial'")
+
+    books.deploy(
+        "'a', 1, NULL", serial=IntegerField(unique=True), n=IntegerField(null=True)
+    )
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.add(migrations.AlterField("Book", "n", IntegerField(default=0)))
+    migrate("--pre-deploy")
+    with before("ALTER TABLE `shop_book` MODIFY", fail):
+        assert "Duplicate entry" in run("migrate", status=1)
+
+    plan = migrate("shop", "0002", "--plan", "-v", "2")
+    assert "LOCK=NONE" in plan
+    run_advised_sql(plan.replace("LOCK=NONE", "LOCK=SHARED"))
+    migrate("shop", "0002", "--fake")
+
+    migrate("--check")
+    books.assert_same_as_django()
+
+
+@contextmanager
+def transaction_that_begins_during_the_index_build(seconds: float) -> Iterator[None]:
+    """Read shop_book once its index is being built, and commit ``seconds`` later.
+
+    To get the timing right, one client holds up the build until the reader has queued
+    behind it. The reader then gets its lock as soon as the build has started.
+    """
+    waiting = (
+        "SELECT 1 FROM information_schema.processlist WHERE db = database() "
+        "AND state LIKE 'Waiting for table metadata lock' AND info LIKE '{}%'"
+    )
+
+    def read() -> None:
+        wait_until(lambda: reader(waiting.format("CREATE INDEX")))
+        reader("BEGIN")
+        reader("SELECT * FROM shop_book")
+        time.sleep(seconds)
+        reader("COMMIT")
+
+    def let_the_build_start() -> None:
+        try:
+            wait_until(lambda: holder(waiting.format("SELECT * FROM shop_book")))
+        finally:
+            holder("COMMIT")
+
+    with other_session() as holder, other_session() as reader:
+        holder("BEGIN")
+        holder("SELECT * FROM shop_book")
+        with ThreadPoolExecutor() as pool:
+            clients = [pool.submit(read), pool.submit(let_the_build_start)]
+            yield
+        for future in clients:
+            future.result()
+
+
+@pytest.mark.slow
+def test_longer_lock_timeout_keeps_an_index_build_from_starting_over(
+    books: Books, settings: Any
+) -> None:
+    """The transaction outlasts the default timeout of one second."""
+    books.deploy("'a', 1", n=IntegerField())
+    books.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
+    settings.MIGRATION_LOCK_TIMEOUT = 60
+
+    with transaction_that_begins_during_the_index_build(seconds=2):
+        output = migrate()
+
+    assert "Waiting for a lock" not in output
     books.assert_same_as_django()
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.db import OperationalError, connections, migrations
 from django.db.migrations.executor import MigrationExecutor
-from django.db.models import BigAutoField, IntegerField, SlugField
+from django.db.models import BigAutoField, CheckConstraint, IntegerField, Q, SlugField
 from django.db.models.signals import post_migrate
 
 from syzygy import Stage
@@ -52,6 +52,44 @@ def test_migration_creates_a_trigger_again_after_the_copy(
     books.assert_same_as_django()
     books.insert(title="Kim")
     assert column("title") == ["Emma", "KIM"]
+
+
+def create_trigger_shout(apps: Any, editor: Any) -> None:
+    editor.execute(CREATE_TRIGGER_SHOUT.replace("TRIGGER", "TRIGGER IF NOT EXISTS"))
+
+
+def test_python_that_creates_a_trigger_again_runs_ahead_of_a_postponed_copy(
+    books: Books,
+) -> None:
+    books.deploy("'Emma'")
+    execute(CREATE_TRIGGER_SHOUT)
+    has_title = CheckConstraint(condition=~Q(title=""), name="has_title")
+    books.add(migrations.AddConstraint("Book", has_title))
+    books.add(migrations.RunPython(create_trigger_shout))
+
+    migrate("--pre-deploy")
+    output = migrate()
+
+    assert "shout" in read_warnings(output)
+    assert find_triggers() == []
+
+
+def test_post_deploy_python_creates_a_trigger_again_after_a_postponed_copy(
+    books: Books,
+) -> None:
+    books.deploy("'Emma'")
+    execute(CREATE_TRIGGER_SHOUT)
+    has_title = CheckConstraint(condition=~Q(title=""), name="has_title")
+    books.add(migrations.AddConstraint("Book", has_title))
+    books.add(migrations.RunPython(create_trigger_shout), stage=Stage.POST_DEPLOY)
+
+    migrate("--pre-deploy")
+    books.insert(title="Kim")
+    output = migrate()
+    books.insert(title="Dune")
+
+    assert find_warnings(output) == []
+    assert column("title") == ["Emma", "KIM", "DUNE"]
 
 
 @both_pipelines

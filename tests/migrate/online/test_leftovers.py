@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from django.db import connection, migrations, transaction
+from django.db import IntegrityError, connection, migrations, transaction
 from django.db.models import (
     CASCADE,
     BigAutoField,
@@ -32,6 +32,7 @@ from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.marks import only_postgresql
 from tests.support.planned import migrate_as_planned, recording_ddl
+from tests.support.rollbacks import old_release
 from tests.support.sql import applied, column, execute, query
 
 
@@ -441,3 +442,23 @@ def test_regenerated_migration_gets_none_of_the_earlier_constraints(
     migrate()
 
     books.assert_same_as_django()
+
+
+@only_postgresql
+def test_prebuilt_constraint_rejects_writes_until_a_rollback_is_finished(
+    books: Books,
+) -> None:
+    books.deploy("'Emma'")
+    books.count_as_large()
+    unique = UniqueConstraint(fields=["title"], name="unique_title")
+    books.add(migrations.AddConstraint("Book", unique))
+    migrate("--pre-deploy")
+    leave_prebuilt_objects()
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_book (title) VALUES ('Emma')")
+
+    migrate("--rollback-to", old_release())
+    execute("INSERT INTO shop_book (title) VALUES ('Emma')")
+    assert column("title") == ["Emma", "Emma"]

@@ -625,6 +625,21 @@ def test_migration_that_was_faked_after_a_failure_keeps_its_column(
     assert applied() == ["0001", "0001"]  # One for each app.
 
 
+def test_column_that_was_dropped_by_hand_and_faked_is_not_restored(
+    books: Books,
+) -> None:
+    deploy_book_and_post(books, label="v1", note=IntegerField(null=True))
+    books.add(migrations.RemoveField("Book", "note"))
+    migrate("--pre-deploy")
+    execute("ALTER TABLE shop_book DROP COLUMN note")
+    migrate("shop", "0002", "--fake")
+
+    roll_back_to("v1")
+
+    assert applied() == ["0001", "0001"]  # One for each app.
+    assert "note" not in books.column_names()
+
+
 @both_pipelines
 def test_deployment_that_took_several_attempts_can_be_rolled_back(
     books: Books, first_step: list[str]
