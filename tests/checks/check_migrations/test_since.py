@@ -120,6 +120,25 @@ def test_rehearsal_does_not_take_moved_migrations_for_new_ones(
     assert ("shop", "0002_empty") not in deployed
 
 
+def test_conflict_between_pull_requests_is_found_since_the_deployed_commit(
+    repository: Project,
+) -> None:
+    """One pull request makes "pages" required, and the next one removes it."""
+    git("tag", "production")
+    git("switch", "--create", "work")
+    required = migrations.AlterField("Book", "pages", IntegerField(default=0))
+    repository.add("shop", "0002_require", [required])
+    run("check_migrations", "--since", "main")
+    commit()
+    git("branch", "--force", "main")
+    repository.add("shop", "0003_remove", [migrations.RemoveField("Book", "pages")])
+    run("check_migrations", "--since", "main")
+
+    report = run("check_migrations", "--since", "production", status=1)
+
+    assert find_codes(report, "error") == ["ambiguous-plan"]
+
+
 def test_files_that_main_has_since_deleted_are_not_new(repository: Project) -> None:
     """The branch began before main deleted the files that a squash replaces."""
     squashed = [create("Book", pages=IntegerField(null=True))]
