@@ -6,6 +6,7 @@ Shrinking relies on this: once it removes the change that adds a field, any othe
 changes to that field are skipped.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
 from typing import ClassVar
@@ -110,6 +111,16 @@ class FieldChange(Change):
         require(f"{self.model}.{self.name}" not in design.removed)
         model.fields[self.name] = Field(design.new_identity(), kind)
         return model.fields[self.name]
+
+
+def apply_possible(changes: list[Change], design: Design) -> list[Change]:
+    """Apply those changes that are possible, and return them."""
+    applied = []
+    for change in changes:
+        with suppress(Impossible):
+            change.apply(design)
+            applied.append(change)
+    return applied
 
 
 def remove_field(design: Design, model: Model, field_name: str) -> None:
@@ -779,6 +790,31 @@ class WriteOneFile(Change):
 
 
 @dataclass(frozen=True)
+class StartSecondBranch(Change):
+    """Divide a pull request into two branches, which start from the same commit.
+
+    ``makemigrations`` runs in each branch, then with ``--merge``, and then once more
+    for the merged models. Those have the changes of both branches, unless
+    ``second_wins``, in which case the field ``name`` is as the second one left it.
+    """
+
+    name: str
+    second_wins: bool
+
+    def divide(self, pull_request: list[Change]) -> list[list[Change]]:
+        """Return the changes in the first branch, in the second, and once merged."""
+        position = pull_request.index(self)
+        first, second = pull_request[:position], pull_request[position + 1 :]
+        kept = [change for change in first if not self._is_overruled(change)]
+        return [first, second, kept + [each for each in second if each not in kept]]
+
+    def _is_overruled(self, change: Change) -> bool:
+        if not (self.second_wins and isinstance(change, FieldChange)):
+            return False
+        return (change.model, change.name) == (self.model, self.name)
+
+
+@dataclass(frozen=True)
 class Squash(Change):
     """Squash the last migrations of the model's app, whether deployed or not."""
 
@@ -822,6 +858,7 @@ CHANGE_CLASSES: list[type[Change]] = [
     SetDatabaseDefault,
     SetDefault,
     Squash,
+    StartSecondBranch,
     ToggleForeignKeyConstraint,
     ToggleIndex,
     ToggleRule,

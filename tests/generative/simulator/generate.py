@@ -15,6 +15,7 @@ from tests.generative.simulator.changes import (
     Initial,
 )
 from tests.generative.simulator.design import (
+    APP_LABELS,
     CHARS,
     CHECK_RULES,
     DECIMALS,
@@ -307,6 +308,38 @@ LONG_FILES = Theme(
     focus=0.7,
     model_names=["Brand", "Product"],
 )
+# Each rollout merges two branches that edit one field. These are the changes around the
+# merge, most of which are postponed.
+BRANCHES = Theme(
+    weights={
+        changes.AddField: 2,
+        changes.AddRelation: 1,
+        changes.ForbidNull: 1,
+        changes.RemoveField: 2,
+        changes.ToggleUnique: 1,
+    },
+    kinds=[Kind.CHAR_10, Kind.CHAR_30, Kind.INTEGER, Kind.DECIMAL_8_2],
+    pull_request_counts=[0, 0, 1],
+    focus=0,
+    model_names=["Brand", "Product", "Lead"],
+)
+# What a branch does to that field. A new default doesn't change the column.
+BRANCH_EDIT_WEIGHTS: Mapping[type[Change], float] = {
+    changes.AllowNull: 3,
+    changes.ForbidNull: 1,
+    changes.Resize: 4,
+    changes.SetDatabaseDefault: 0.5,
+    changes.SetDefault: 2,
+    changes.ToggleIndex: 1,
+    changes.ToggleRule: 0.5,
+    changes.ToggleUnique: 1,
+}
+# What else a branch may do. This often decides the stage of its migration.
+BRANCH_EXTRA_WEIGHTS: Mapping[type[Change], float] = {
+    changes.AddField: 1,
+    changes.AddRelation: 0.5,
+    changes.RemoveField: 3,
+}
 FIRST_KEYS_WEIGHTS: Mapping[type[Change], float] = {
     changes.AddCode: 1,
     changes.AddReference: 6,
@@ -330,6 +363,8 @@ def generate_history(
         theme = REPLACEMENTS
     if seed % 10 == 3 and not has_partitions:
         theme = LONG_FILES
+    if seed % 20 == 7 and not has_partitions:
+        theme = BRANCHES
     # These need unique fields.
     if has_partitions and theme in (KEYS, RECIPES, REPLACEMENTS):
         theme = SCHEMA
@@ -337,12 +372,7 @@ def generate_history(
     has_large_tables = random.random() < 0.75
     if has_partitions:
         has_large_tables, extra = True, Extra.NONE
-    team_class = Team
-    if theme is REPLACEMENTS:
-        team_class = ReplacingTeam
-    if theme is LONG_FILES:
-        team_class = LongFileTeam
-    team = team_class(random, theme, has_partitions=has_partitions)
+    team = _get_team_class(theme)(random, theme, has_partitions=has_partitions)
     first_release = team.invent_first_release()
     releases = [team.invent_release() for _ in range(ROLLOUTS)]
     weights = {
@@ -369,6 +399,16 @@ def generate_history(
         time_zone=time_zone,
         use_tz=use_tz,
     )
+
+
+def _get_team_class(theme: Theme) -> "type[Team]":
+    if theme is REPLACEMENTS:
+        return ReplacingTeam
+    if theme is LONG_FILES:
+        return LongFileTeam
+    if theme is BRANCHES:
+        return BranchingTeam
+    return Team
 
 
 def _plan_rollout(
@@ -631,6 +671,93 @@ class LongFileTeam(Team):
         length = self.random.randint(3, 7)
         pull_request = [self._invent_change(self.theme.weights) for _ in range(length)]
         return [*pull_request, changes.WriteOneFile(pull_request[0].model)]
+
+
+class BranchingTeam(Team):
+    """Merges two branches in each release, both of which edit the same field."""
+
+    def invent_first_release(self) -> PullRequest:
+        pull_request: PullRequest = []
+        for model in self.theme.model_names:
+            pull_request.append(changes.CreateModel(model))
+            for name in get_field_names(model)[:4]:
+                kind = self.random.choice(self.theme.kinds)
+                initial = self.random.choice([Initial.NULL, Initial.DEFAULT])
+                pull_request.append(changes.AddField(model, name, kind, initial))
+        return changes.apply_possible(pull_request, self.design)
+
+    def invent_release(self) -> list[PullRequest]:
+        before = super().invent_release()
+        branches = self._invent_branches()
+        return [*before, branches, *super().invent_release()]
+
+    def _invent_branches(self) -> PullRequest:
+        """Return the changes of both branches, with a marker between them."""
+        self.design.removed.clear()
+        subject = self.random.choice(
+            [
+                FieldChange(model.name, name)
+                for model in self.design.get_models()
+                for name, field in model.fields.items()
+                if field.kind in SCALARS
+            ]
+        )
+        # Both branches pick up an edit if it was committed without a migration.
+        shared = []
+        if self.random.random() < 0.3:
+            shared = self._draw_possible(BRANCH_EDIT_WEIGHTS, [subject])
+        # Apart from the subject, no field is changed in both branches.
+        others = [
+            FieldChange(model, name)
+            for model in self.theme.model_names
+            for name in get_field_names(model)
+            if FieldChange(model, name) != subject
+        ]
+        self.random.shuffle(others)
+        first = self._invent_branch(subject, shared, others[::2])
+        second = self._invent_branch(subject, shared, others[1::2])
+        if self.random.random() < 0.4:
+            # Most at risk: an edit that keeps the column, postponed with a removal.
+            siblings = [each for each in others[::2] if each.model == subject.model]
+            first = [
+                *self._draw_possible({changes.SetDefault: 1}, [subject]),
+                *self._draw_possible({changes.RemoveField: 1}, siblings),
+            ]
+        second_wins = self.random.random() < 0.15
+        fork = changes.StartSecondBranch(subject.model, subject.name, second_wins)
+        pull_request = [*first, fork, *second]
+        *_, merged = fork.divide(pull_request)
+        changes.apply_possible(merged, self.design)
+        return pull_request
+
+    def _invent_branch(
+        self, subject: FieldChange, shared: PullRequest, others: list[FieldChange]
+    ) -> PullRequest:
+        branch = list(shared)
+        if not shared or self._toss():
+            edits = self._draw_possible(BRANCH_EDIT_WEIGHTS, [subject])
+            branch += [edit for edit in edits if edit not in shared]
+        if self._toss():
+            if self.random.random() < 0.8:  # Otherwise, it may be in the other app.
+                app_label = APP_LABELS[subject.model]
+                others = [
+                    each for each in others if APP_LABELS[each.model] == app_label
+                ]
+            branch += self._draw_possible(BRANCH_EXTRA_WEIGHTS, others)
+        return branch
+
+    def _draw_possible(
+        self, weights: Mapping[type[Change], float], subjects: list[FieldChange]
+    ) -> PullRequest:
+        """Return a possible change to one of the fields, without applying it."""
+        for subject in subjects * ATTEMPTS:
+            change = self._draw_change(_choose_weighted(self.random, weights), subject)
+            if isinstance(change, changes.ToggleRule):
+                kind = RuleKind.UNIQUE_TOGETHER
+                change = replace(change, kind=kind, other_name=subject.name)
+            if changes.apply_possible([change], deepcopy(self.design)):
+                return [change]
+        return []
 
 
 class ReplacingTeam(Team):

@@ -2,13 +2,12 @@
 
 import logging
 import shutil
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.generative.simulator import changes, source
-from tests.generative.simulator.changes import Change, Impossible
+from tests.generative.simulator.changes import Change
 from tests.generative.simulator.commands import Command, Status, run_command
 from tests.generative.simulator.databases import Database
 from tests.generative.simulator.design import APP_LABELS, APPS, Design
@@ -63,13 +62,13 @@ class Checkout:
         if pull_request and isinstance(pull_request[-1], changes.WriteOneFile):
             self._merge_in_one_file(pull_request[:-1])
             return
+        for change in pull_request:
+            if isinstance(change, changes.StartSecondBranch):
+                self._merge_branches(change, pull_request)
+                return
         design = deepcopy(self.design)
         design.removed.clear()
-        possible_changes = []
-        for change in pull_request:
-            with suppress(Impossible):
-                change.apply(design)
-                possible_changes.append(change)
+        possible_changes = changes.apply_possible(pull_request, design)
         if not possible_changes:
             return
         logger.info("Pull request: %s", possible_changes)
@@ -104,6 +103,37 @@ class Checkout:
         for path in paths:
             path.unlink()
         paths[0].write_text(joined)
+
+    def _merge_branches(
+        self, fork: changes.StartSecondBranch, pull_request: PullRequest
+    ) -> None:
+        """Make migrations in two branches and merge them, unless that's refused."""
+        first, second, merged = fork.divide(pull_request)
+        base, old_files = self.design, self.get_migration_files()
+        sources = {}
+        for name, branch in [("one", first), ("another", second)]:
+            self.merge(branch, "--name", name)
+            for file in self.get_migration_files() - old_files:
+                sources[file] = (self.folder / file).read_text()
+            self._reset(base, old_files)
+        for file, text in sources.items():
+            (self.folder / file).write_text(text)
+
+        self.design = deepcopy(base)
+        self.design.removed.clear()
+        changes.apply_possible(merged, self.design)
+        self.write_models(self.design)
+        if self._make_migrations(fork, "--merge") is not Status.SUCCEEDED:
+            raise Stop(Outcome.COMMAND, "makemigrations --merge refuses")
+        if self._make_migrations(fork) is Status.DECLINED:
+            self._reset(base, old_files)
+
+    def _reset(self, design: Design, files: set[Path]) -> None:
+        """Go back to a commit that has these models and migration files."""
+        for file in self.get_migration_files() - files:
+            (self.folder / file).unlink()
+        self.design = design
+        self.write_models(design)
 
     def write_models(self, design: Design) -> None:
         """Write the models.py of each app."""

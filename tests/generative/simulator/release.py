@@ -190,6 +190,15 @@ class SimulatedRelease:
                     values[get_attname(name, field)] = None
             self._get_rows(model).create(pk=key, **values)
 
+    def write_unusual(self, key: int, probe: Probe) -> None:
+        """Insert a row in each table that has a probe's values, and keep it."""
+        self.write(key, key)
+        for model in self.design.get_models():
+            values = self._get_values(model, key, key)
+            for owner, name, _ in self._get_written_fields(model):
+                _adjust_value(values, probe, owner, name, key)
+            self._get_rows(model).filter(pk=key).update(**values)
+
     def edit(self, key: int, number: int) -> list[Cell]:
         """Load, change and save a key's existing rows. Return the cells set."""
         cells = []

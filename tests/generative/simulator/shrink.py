@@ -8,6 +8,7 @@ from tests.generative.simulator.changes import (
     CreateDependentModel,
     CreateModel,
     FieldChange,
+    StartSecondBranch,
     WriteOneFile,
 )
 from tests.generative.simulator.design import PARENTS
@@ -82,7 +83,8 @@ def _with_rollouts_in_first_release(history: History) -> Iterator[History]:
         return
     first_rollout, *other_rollouts = history.rollouts
     moved = [change for changes in first_rollout.pull_requests for change in changes]
-    moved = [change for change in moved if not isinstance(change, WriteOneFile)]
+    markers = StartSecondBranch | WriteOneFile
+    moved = [change for change in moved if not isinstance(change, markers)]
     if not any(change.stands_alone for change in moved):
         yield replace(
             history,

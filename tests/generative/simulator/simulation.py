@@ -16,6 +16,7 @@ from tests.generative.simulator.changes import (
     DeclaredStage,
     RenameColumn,
     RenameModel,
+    StartSecondBranch,
 )
 from tests.generative.simulator.commands import (
     KILLED_BEFORE,
@@ -92,6 +93,7 @@ class Simulation:
         # Whether plain Django has applied this rollout to rows like the live ones.
         self.are_rows_proven = False
         self.runs_backfill = False
+        self.has_branches = False
         # The last release that was deployed completely, and those that have followed.
         self.designs: list[Design] = []
         # The tables for which their migrations have an ignore comment.
@@ -193,6 +195,7 @@ class Simulation:
         self.are_rows_proven = self.is_complete and bool(self.reference.resting_keys)
         self._correct_rows()
         self.runs_backfill = rollout.runs_backfill
+        self.has_branches = _has_branches(rollout)
         pipelines = {
             Pipeline.NORMAL: self._deploy,
             Pipeline.REPEATED: self._deploy_repeating_commands,
@@ -411,7 +414,11 @@ class Simulation:
         self._check_success(self._run(check))
 
     def _post_deploy(self) -> None:
-        self._migrate()
+        if self.has_branches:
+            with self.traffic.keeping_unusual_rows("new"):
+                self._migrate()
+        else:
+            self._migrate()
         self._check_complete()
 
     def _check_complete(self) -> None:
@@ -578,6 +585,11 @@ class Simulation:
 def _has_breaking_rename(rollout: Rollout) -> bool:
     changes = chain.from_iterable(rollout.pull_requests)
     return any(isinstance(change, RenameColumn | RenameModel) for change in changes)
+
+
+def _has_branches(rollout: Rollout) -> bool:
+    changes = chain.from_iterable(rollout.pull_requests)
+    return any(isinstance(change, StartSecondBranch) for change in changes)
 
 
 def _find_accepted_gaps(rollout: Rollout, design: Design) -> Iterator[str]:

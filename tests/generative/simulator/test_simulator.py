@@ -40,6 +40,9 @@ REGRESSIONS = Path(__file__).with_name("regressions.jsonl")
 # Between them, these seeds generate every type of change. In each batch, the first seed
 # is quick, and the last one changes keys that other tables depend on.
 SEED_BATCHES = ["1,18,84,255,1252", "94,39,61,305,2", "6,28,91,43,3877", "68,16,70,989"]
+# These merge branches that edit the same field. Each has a fault if the branches run
+# out of order: 127 leaves a column too small, and 187 fills the new release's NULLs.
+BRANCH_SEEDS = "127,187,327"
 
 
 def assert_simulator_finds_no_fault(*arguments: str) -> None:
@@ -70,6 +73,11 @@ def get_changes(history: History) -> list[Change]:
 def test_fixed_seeds_have_no_fault(seeds: str) -> None:
     """Each seed generates a series of deployments to compare with plain Django."""
     assert_simulator_finds_no_fault("--seeds", seeds)
+
+
+@pytest.mark.slow
+def test_fixed_seeds_have_no_fault_with_merged_branches() -> None:
+    assert_simulator_finds_no_fault("--seeds", BRANCH_SEEDS)
 
 
 @pytest.mark.slow
@@ -126,7 +134,7 @@ def test_fixed_seeds_have_every_type_of_change() -> None:
     """Between them, the seeds that CI runs generate each kind of change to a model."""
     histories = [
         generate_history(seed, list(Pipeline))
-        for seed in parse_seeds(",".join(SEED_BATCHES))
+        for seed in parse_seeds(",".join([*SEED_BATCHES, BRANCH_SEEDS]))
     ]
 
     generated = {

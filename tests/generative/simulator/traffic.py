@@ -116,6 +116,30 @@ class Traffic:
         for key in self.keys:
             self._write(role, key)
 
+    @contextmanager
+    def keeping_unusual_rows(self, role: str) -> Iterator[None]:
+        """Check that a release's NULLs and largest values survive a command.
+
+        Ordinary values fit any definition of a field, so they wouldn't show that a
+        column has been narrowed or filled for a moment.
+        """
+        release = self.releases[role]
+        probes = {next(self.numbers): probe for probe in (Probe.NULLS, Probe.LARGEST)}
+        with self.expecting_success(role, "write unusual values"):
+            for key, probe in probes.items():
+                release.write_unusual(key, probe)
+            written = release.read()
+        yield
+        with self.expecting_success(role, "read and delete unusual values"):
+            values = release.read()
+            for model, key in itertools.product(release.design.get_models(), probes):
+                release.delete(model, key)
+        for cell, value in written.items():
+            if cell.key in probes and values.get(cell, "nothing") != value:
+                actual = values.get(cell, "nothing")
+                message = f"{self.step} has changed a value from {value} to {actual}"
+                raise Stop(Outcome.DATA, message)
+
     def check_values(self, role: str) -> None:
         """Check that a release reads what was last written, by whichever release."""
         release = self.releases[role]
