@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -31,20 +32,26 @@ from django.db.models import (
 )
 
 from syzygy import Stage
-from syzygy.database.backends import get_backend, timeouts
+from syzygy.database.backends import base, get_backend, timeouts
 from syzygy.database.backends.postgresql import allowlist
 from tests.support.books import ORDINARY_ROLE, Books
-from tests.support.commands import migrate, run
+from tests.support.commands import migrate, refusal, roll_out, run
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import (
+    after_each_statement,
     before_statement,
     leave_prebuilt_objects,
     other_session,
     press_ctrl_c,
 )
 from tests.support.marks import only_postgresql
+from tests.support.planned import migrate_as_planned
+from tests.support.relations import create, key_to, link_to
+from tests.support.rollbacks import old_release
+from tests.support.scans import recording_locked_scans
 from tests.support.schema import schema
+from tests.support.splits import read_files
 from tests.support.sql import (
     FREEZING_RULE,
     FREEZING_TRIGGER,
@@ -1196,3 +1203,293 @@ def test_type_change_leaves_string_literals_alone(books: Books) -> None:
     )
     assert ["""'"n"'""" in sql for (sql,) in definitions] == [True, True, True]
     books.assert_same_as_django()
+
+
+# A small table whose key a large table references.
+
+WIDEN_SHELF_ID = migrations.AlterField("Shelf", "id", BigAutoField(primary_key=True))
+TRIGGER_ON_SHELF = """
+    CREATE TRIGGER quiet BEFORE UPDATE ON shop_shelf
+    FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()
+"""
+
+
+@pytest.fixture
+def _low_size_limits(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat a table with a few rows as small, and one with 1,000 as too big to lock."""
+    monkeypatch.setattr(base, "LARGE_TABLE_BYTES", 20_000)
+    settings.MIGRATION_LONG_LOCK_LIMIT = 20_000
+
+
+with_mixed_sizes = pytest.mark.usefixtures("_low_size_limits")
+
+
+def deploy_one_shelf_with_many_books(books: Books, *creations: Any) -> None:
+    """Deploy shelf 1 with 1,000 books. By default, ``Shelf`` has only an AutoField."""
+    creations = creations or (create("Shelf"),)
+    books.add(*creations)
+    books.deploy(shelf=link_to("Shelf"))
+    for creation in creations:
+        books.execute_in_both(f"INSERT INTO shop_{creation.name_lower} VALUES (1)")
+    books.execute_in_both(
+        "INSERT INTO shop_book (title, shelf_id) "
+        "SELECT 'Emma', '1' FROM generate_series(1, 1000)"
+    )
+
+
+def roll_out_without_locked_scans(*arguments: str) -> None:
+    """Run both stages as planned, and assert that the server saw no long lock."""
+    with recording_locked_scans() as scans:
+        migrate_as_planned("--pre-deploy", *arguments, verbosity=0)
+        migrate_as_planned(*arguments, verbosity=0)
+    assert scans == []
+
+
+@only_postgresql
+@with_mixed_sizes
+@pytest.mark.parametrize(
+    "operations",
+    [
+        pytest.param([WIDEN_SHELF_ID], id="alone"),
+        pytest.param(
+            [
+                migrations.AddField("Shelf", "depth", IntegerField(null=True)),
+                migrations.AddField("Book", "pages", IntegerField(null=True)),
+                WIDEN_SHELF_ID,
+            ],
+            id="after-other-operations",
+        ),
+        pytest.param(
+            [
+                WIDEN_SHELF_ID,
+                migrations.AddField(
+                    "Book", "home", link_to("Shelf", null=True, related_name="+")
+                ),
+            ],
+            id="before-a-second-foreign-key",
+        ),
+    ],
+)
+def test_key_of_a_small_table_is_widened_without_scanning_a_large_one(
+    books: Books, operations: list[Any]
+) -> None:
+    deploy_one_shelf_with_many_books(books)
+    books.add(*operations)
+
+    roll_out_without_locked_scans()
+
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_key_is_widened_through_a_chain_of_small_tables(books: Books) -> None:
+    """Only the shelves need a shadow column, so a trigger on the rooms is harmless."""
+    deploy_one_shelf_with_many_books(
+        books, create("Room"), create("Shelf", room=key_to("Room"))
+    )
+    books.execute_in_both(TRIGGER_ON_SHELF.replace("shop_shelf", "shop_room"))
+    books.add(migrations.AlterField("Room", "id", BigAutoField(primary_key=True)))
+
+    roll_out_without_locked_scans()
+
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_small_table_is_created_referenced_and_widened_in_one_deployment(
+    books: Books,
+) -> None:
+    books.deploy(*["'Emma'"] * 1000)
+    books.add(create("Shelf"))
+    books.add(migrations.AddField("Book", "shelf", link_to("Shelf", null=True)))
+    books.add(WIDEN_SHELF_ID)
+
+    plan = migrate("--pre-deploy", "--plan")
+    with recording_locked_scans() as scans:
+        roll_out()
+
+    assert "the shadow columns of shop_shelf are planned later" in plan
+    assert scans == []
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_widened_key_of_a_small_table_is_rolled_back_online(books: Books) -> None:
+    deploy_one_shelf_with_many_books(books)
+    books.add(WIDEN_SHELF_ID)
+    roll_out()
+
+    roll_out_without_locked_scans("--rollback-to", old_release(), "--noinput")
+
+    assert query("SELECT pg_typeof(id)::text FROM shop_shelf") == [("integer",)]
+    assert column("shelf_id") == [1] * 1000
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_client_adds_rows_to_both_tables_while_a_small_key_is_widened(
+    books: Books,
+) -> None:
+    """After each statement, a client adds a shelf and a book named after its ID."""
+    deploy_one_shelf_with_many_books(books)
+    execute("ALTER TABLE shop_shelf ALTER id RESTART 2")
+    books.add(WIDEN_SHELF_ID)
+    insert = """
+        WITH shelf AS (INSERT INTO shop_shelf DEFAULT VALUES RETURNING id)
+        INSERT INTO shop_book (title, shelf_id) SELECT id, id FROM shelf
+    """
+
+    with other_session() as client, after_each_statement("", partial(client, insert)):
+        roll_out()
+
+    shelves = query("SELECT id::text, id FROM shop_shelf WHERE id > 1 ORDER BY 2")
+    added = query("SELECT title, shelf_id FROM shop_book WHERE id > 1000 ORDER BY 2")
+    assert len(shelves) > 10
+    assert added == shelves
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_small_table_with_a_trigger_is_widened_once_the_trigger_is_removed(
+    books: Books,
+) -> None:
+    deploy_one_shelf_with_many_books(books)
+    execute(TRIGGER_ON_SHELF)
+    books.add(WIDEN_SHELF_ID)
+
+    message = refusal()
+
+    assert (
+        "shop_book is locked while it is scanned: the referenced table shop_shelf is "
+        "rewritten because trigger quiet on table shop_shelf depends on it."
+    ) in message
+    assert "Remove the cause by hand" in message
+    assert "Nothing was applied." in message
+
+    execute("DROP TRIGGER quiet ON shop_shelf")
+    roll_out_without_locked_scans()
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_small_table_with_a_trigger_is_widened_if_the_lock_is_accepted(
+    books: Books,
+) -> None:
+    deploy_one_shelf_with_many_books(books)
+    books.execute_in_both(TRIGGER_ON_SHELF)
+    books.add(WIDEN_SHELF_ID)
+
+    with recording_locked_scans() as scans:
+        output = migrate("--pre-deploy", "--allow-long-locks")
+
+    assert "shop_book is locked while it is scanned" in output
+    assert [scan.table for scan in scans] == ["shop_book"]
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_small_table_is_widened_once_the_role_may_create_its_sync_trigger(
+    books: Books,
+) -> None:
+    deploy_one_shelf_with_many_books(books)
+    books.add(WIDEN_SHELF_ID)
+
+    with books.as_owner():
+        execute(f"REVOKE TRIGGER ON shop_shelf FROM {ORDINARY_ROLE}")
+        message = refusal()
+
+        assert "shop_book is locked while it is scanned" in message
+        assert 'the role needs the TRIGGER privilege on "shop_shelf"' in message
+
+        execute(f"GRANT TRIGGER ON shop_shelf TO {ORDINARY_ROLE}")
+        roll_out_without_locked_scans()
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_small_key_is_widened_once_an_earlier_change_has_its_own_migration(
+    books: Books,
+) -> None:
+    deploy_one_shelf_with_many_books(books)
+    add_check = migrations.AddConstraint(
+        "Shelf", CheckConstraint(condition=Q(id__gt=0), name="positive")
+    )
+    books.add(add_check, WIDEN_SHELF_ID, stage=Stage.PRE_DEPLOY)
+
+    message = refusal()
+
+    assert "shop_book is locked while it is scanned" in message
+    assert COLUMN_CHANGED_FIRST_MESSAGE in message
+    assert [positions for _, positions in read_files(message)] == [[0], [1]]
+
+    books.correct(add_check, stage=Stage.PRE_DEPLOY)
+    books.add(WIDEN_SHELF_ID, stage=Stage.PRE_DEPLOY)
+    roll_out_without_locked_scans()
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_referenced_table_is_named_even_if_it_is_large_too(books: Books) -> None:
+    deploy_one_shelf_with_many_books(books)
+    execute("INSERT INTO shop_shelf SELECT generate_series(2, 1000)")
+    execute("ALTER TABLE shop_shelf ENABLE ROW LEVEL SECURITY")
+    books.add(WIDEN_SHELF_ID)
+
+    assert (
+        "shop_book is locked while it is scanned: the referenced table shop_shelf is "
+        "rewritten because it has row-level security."
+    ) in refusal()
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_large_table_gets_its_own_cause_if_neither_can_have_a_shadow_column(
+    books: Books,
+) -> None:
+    deploy_one_shelf_with_many_books(books)
+    execute(TRIGGER_ON_SHELF)
+    execute("ALTER TABLE shop_book ENABLE ROW LEVEL SECURITY")
+    books.add(WIDEN_SHELF_ID)
+
+    message = refusal()
+
+    assert "shop_book is locked while it is rewritten: it has row-level" in message
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_longer_text_key_of_a_small_table_needs_no_shadow_column(books: Books) -> None:
+    """Only the depth is rewritten, so the trigger doesn't matter to the large table."""
+    shelf = create(
+        "Shelf", code=char(2, primary_key=True), depth=SmallIntegerField(null=True)
+    )
+    deploy_one_shelf_with_many_books(books, shelf)
+    books.execute_in_both(TRIGGER_ON_SHELF)
+    books.add(
+        migrations.AlterField("Shelf", "code", char(3, primary_key=True)),
+        migrations.AlterField("Shelf", "depth", IntegerField(null=True)),
+    )
+
+    roll_out_without_locked_scans()
+
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@with_mixed_sizes
+def test_key_that_only_small_tables_reference_needs_no_shadow_column(
+    books: Books,
+) -> None:
+    deploy_one_shelf_with_many_books(books)
+    books.execute_in_both("TRUNCATE shop_book")
+    books.add(WIDEN_SHELF_ID)
+
+    plan = migrate("--pre-deploy", "--plan", "--verbosity=2")
+
+    assert 'ALTER TABLE "shop_shelf" ALTER COLUMN "id" TYPE bigint' in plan
