@@ -3,9 +3,11 @@
 import datetime as dt
 import uuid
 from collections.abc import Iterator
+from traceback import format_exception
 from typing import Any
 
 import pytest
+from django.apps.registry import Apps
 from django.db import connection, connections, migrations, models
 from django.db.migrations.executor import MigrationExecutor
 from django.db.models import DateField, DateTimeField, Field, TimeField
@@ -16,7 +18,7 @@ from syzygy import Stage
 from tests.settings import VENDOR
 from tests.support.books import Books, migrate_with_django
 from tests.support.clock import FROZEN_TIME, frozen_defaults
-from tests.support.commands import migrate, roll_out, run
+from tests.support.commands import migrate, refusal, roll_out, run
 from tests.support.fields import char, refer
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.marks import both_pipelines, only_mysql, only_servers
@@ -505,3 +507,148 @@ def test_restored_field_does_not_get_the_default_of_its_successor(books: Books) 
     migrate("shop", "0001")
     MigrationExecutor(connections["other"]).migrate([("shop", "0001_step")])
     assert column("size") == column("size", "other") == [None]
+
+
+# Defaults that query the database, which --pre-deploy calls ahead of their migration.
+
+
+class Shelf(models.Model):
+    """The model as the new release has it, outside the project's app registry."""
+
+    label = models.CharField(max_length=20)
+    objects: Any = models.Manager()
+
+    class Meta:
+        app_label = "shop"
+        apps = Apps()
+
+
+def get_main_shelf() -> Any:
+    return Shelf.objects.get(label="main").pk
+
+
+def get_or_create_main_shelf() -> Any:
+    return Shelf.objects.get_or_create(label="main")[0].pk
+
+
+def create_main_shelf(apps: Any, schema_editor: Any) -> None:
+    apps.get_model("shop", "Shelf").objects.create(label="main")
+
+
+def assert_both_releases_use_the_main_shelf() -> None:
+    """Deploy while the old release inserts a second book. Both are on shelf 1."""
+    migrate("--pre-deploy", "--plan")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('Persuasion')")
+    migrate()
+    assert column("shelf_id") == [1, 1]
+    assert query("SELECT id, label FROM shop_shelf") == [(1, "main")]
+
+
+def test_default_that_needs_a_new_table_works_in_its_own_migration(
+    books: Books,
+) -> None:
+    books.deploy("'Emma'")
+    create_table = create("Shelf", label=char())
+    shelf = link_to("Shelf", default=get_or_create_main_shelf)
+    add_key = migrations.AddField("Book", "shelf", shelf)
+    books.add(create_table, add_key)
+
+    message = refusal()
+
+    assert "Add field shelf to Book" in message
+    assert "split the file so that the field has its own migration" in message
+
+    books.correct(create_table)
+    books.add(add_key)
+    assert_both_releases_use_the_main_shelf()
+
+
+def test_default_that_needs_a_new_column_works_in_its_own_migration(
+    books: Books,
+) -> None:
+    books.add(create("Shelf"))
+    books.deploy("'Emma'")
+    add_label = migrations.AddField("Shelf", "label", char(default=""))
+    shelf = link_to("Shelf", default=get_or_create_main_shelf)
+    add_key = migrations.AddField("Book", "shelf", shelf)
+    books.add(add_label, add_key)
+
+    assert "split the file so that the field has its own migration" in refusal()
+
+    books.correct(add_label)
+    books.add(add_key)
+    assert_both_releases_use_the_main_shelf()
+
+
+def test_default_that_needs_a_new_row_works_in_its_own_migration(books: Books) -> None:
+    """The default raises ``DoesNotExist``, which would normally get a traceback."""
+    books.add(create("Shelf", label=char()))
+    books.deploy("'Emma'")
+    books.count_as_large()
+    create_row = migrations.RunPython(create_main_shelf)
+    shelf = link_to("Shelf", default=get_main_shelf)
+    add_key = migrations.AddField("Book", "shelf", shelf)
+    books.add(create_row, add_key)
+
+    message = refusal()
+
+    assert "shop.0003_step: Add field shelf to Book: DoesNotExist" in message
+    assert "split the file so that the field has its own migration" in message
+
+    books.correct(create_row)
+    books.add(add_key)
+    assert_both_releases_use_the_main_shelf()
+
+
+def test_default_of_a_field_that_becomes_required_works_in_its_own_migration(
+    books: Books,
+) -> None:
+    books.add(create("Shelf", label=char()))
+    books.deploy("'Emma'")
+    books.add(migrations.AddField("Book", "shelf", link_to("Shelf", null=True)))
+    create_row = migrations.RunPython(create_main_shelf)
+    shelf = link_to("Shelf", default=get_main_shelf)
+    require_key = migrations.AlterField("Book", "shelf", shelf)
+    books.add(create_row, require_key)
+
+    output = run("migrate", "--pre-deploy", status=1)
+
+    assert "Alter field shelf on Book: DoesNotExist" in output
+    assert "split the file so that the field has its own migration" in output
+
+    books.correct(create_row)
+    books.add(require_key)
+    assert_both_releases_use_the_main_shelf()
+
+
+def test_plain_migrate_calls_a_default_after_the_earlier_operations(
+    books: Books,
+) -> None:
+    books.deploy("'Emma'")
+    shelf = link_to("Shelf", default=get_or_create_main_shelf)
+    books.add(
+        create("Shelf", label=char()), migrations.AddField("Book", "shelf", shelf)
+    )
+
+    migrate()
+
+    assert column("shelf_id") == [1]
+
+
+def test_default_that_fails_in_a_rollback_gets_no_advice_on_splitting(
+    books: Books,
+) -> None:
+    """The rollback needs a temporary default, but the shelf has been renamed."""
+    books.add(create("Shelf", label=char()))
+    books.deploy()
+    execute("INSERT INTO shop_shelf (label) VALUES ('main')")
+    shelf = link_to("Shelf", default=get_main_shelf)
+    books.add(migrations.AddField("Book", "shelf", shelf))
+    roll_out()
+    execute("UPDATE shop_shelf SET label = 'annex'")
+
+    with pytest.raises(Shelf.DoesNotExist) as raised:
+        migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert "its own migration" not in "".join(format_exception(raised.value))

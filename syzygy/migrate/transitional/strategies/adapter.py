@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 
+from django.core.exceptions import ObjectDoesNotExist
+from django.db import DatabaseError
 from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
@@ -17,6 +19,7 @@ from syzygy.migrate.transitional.translation import (
     TemporaryChanges,
     find_temporary_changes,
 )
+from syzygy.utils.error_messages import EARLY_DEFAULT_NOTE
 from syzygy.utils.provenance import only_runs_nested
 
 
@@ -96,9 +99,16 @@ class Adapter:
             return [strategy.operation]
         if self.is_backward:
             return strategy.abort(context)
-        if context.stage is Stage.PRE_DEPLOY:
+        if context.stage is not Stage.PRE_DEPLOY:
+            return strategy.contract(context)
+        try:
             return strategy.expand(context)
-        return strategy.contract(context)
+        except (DatabaseError, ObjectDoesNotExist) as error:
+            # A field's default was called to get a temporary default, and its query
+            # failed. Don't raise a CommandError, which would stop a preview such as
+            # --plan. There, the default may only need a migration that hasn't run yet.
+            error.add_note(EARLY_DEFAULT_NOTE)
+            raise
 
     def _adapt_separate(
         self, operation: SeparateDatabaseAndState, app_label: str
