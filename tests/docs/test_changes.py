@@ -247,6 +247,74 @@ def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
     assert evaluate(new, pairs.format("Client")) == "[(1, 1), (2, 1), (2, 2)]"
 
 
+def deploy_tag_on_a_customer(releases: Releases) -> None:
+    """Give both releases a ``Tag`` model with a generic key, and tag customer 1."""
+    apps = 'INSTALLED_APPS += ["django.contrib.contenttypes", "tags"]'
+    model = dedent("""
+        from django.contrib.contenttypes.fields import GenericForeignKey
+        from django.db import models
+
+        class Tag(models.Model):
+            content_type = models.ForeignKey("contenttypes.ContentType", models.CASCADE)
+            object_id = models.IntegerField()
+            target = GenericForeignKey()
+    """)
+    for release in (releases.old, releases.new):
+        release.write("config/settings.py", apps)
+        release.write("tags/models.py", model)
+        succeed(release, "makemigrations tags")
+    succeed(releases.old, "migrate")
+    evaluate(releases.old, "Tag.objects.create(target=Customer.objects.get(pk=1))")
+
+
+def test_model_that_moves_to_another_app_loses_its_generic_relations(
+    releases: Releases,
+) -> None:
+    new = releases.new
+    deploy_tag_on_a_customer(releases)
+    follow_story(new, read_page("Move a model to another app\n-"))
+    # The page's settings replace the list of apps.
+    apps = 'INSTALLED_APPS += ["django.contrib.contenttypes", "tags"]'
+    new.write("config/settings.py", apps)
+    succeed(new, "migrate --pre-deploy")
+    succeed(new, "migrate")
+
+    assert evaluate(new, "Tag.objects.get().content_type.model_class()") == "None"
+
+    succeed(new, "remove_stale_contenttypes --noinput")
+
+    assert evaluate(new, "Tag.objects.count()") == "0"
+
+
+def test_moved_class_that_keeps_its_app_label_keeps_its_generic_relations(
+    releases: Releases,
+) -> None:
+    old, new = releases.old, releases.new
+    deploy_tag_on_a_customer(releases)
+    customer = dedent("""
+        class Customer(models.Model):
+            name = models.CharField(max_length=100)
+            phone = models.CharField(max_length=20)
+    """)
+    meta = '    class Meta:\n        app_label = "shop"\n'
+    new.write("people/models.py", f"from django.db import models\n{customer}{meta}")
+    source = (new.folder / "shop" / "models.py").read_text()
+    source = source.replace(customer, "from people.models import Customer\n")
+    new.write("shop/models.py", source)
+    new.write("config/settings.py", 'INSTALLED_APPS += ["people"]')
+
+    assert "No changes detected" in succeed(new, "makemigrations shop people")
+
+    succeed(new, "migrate --pre-deploy")
+    evaluate(old, "Tag.objects.create(target=Customer.objects.get(pk=2))")
+    evaluate(new, "Tag.objects.create(target=Customer.objects.get(pk=2))")
+    succeed(new, "migrate")
+    succeed(new, "remove_stale_contenttypes --noinput")
+
+    assert evaluate(new, "Customer.__module__") == "people.models"
+    assert evaluate(new, "[tag.target.pk for tag in Tag.objects.all()]") == "[1, 2, 2]"
+
+
 def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
     """The recipe removes ``phone`` from the state only, so its two values survive."""
     old, new = releases.old, releases.new
