@@ -43,6 +43,7 @@ from tests.generative.simulator.databases import Database
 from tests.generative.simulator.design import APPS
 from tests.generative.simulator.results import Stop
 from tests.support.planned import migrate_as_planned
+from tests.support.scans import LockedScan, recording_locked_scans
 
 # The file in a release's folder that has the statement before which it was last killed.
 KILLED_BEFORE = "killed_before.sql"
@@ -111,6 +112,8 @@ class Command:
     kill_at: int | None = None
     # Whether migrate may only send the DDL that --plan lists.
     compares_plan: bool = True
+    # Whether to look for scans under a lock that --plan doesn't list, on PostgreSQL.
+    watches_scans: bool = False
     # Is called in the simulator's process after each step, while the command waits.
     after_step: Callable[[Pause], None] | None = None
 
@@ -122,6 +125,7 @@ class Report:
     status: Status
     error: str = ""
     output: str = ""
+    unplanned_scans: Sequence[LockedScan] = ()
 
 
 def preload() -> None:
@@ -187,6 +191,7 @@ def _run_child(command: Command, pipe: Connection) -> NoReturn:
 
 def _execute(command: Command, pipe: Connection) -> Report:
     output = io.StringIO()
+    unplanned_scans = []
 
     def pause(description: str, **arguments: object) -> None:
         pipe.send(Pause(description, output.getvalue()))
@@ -200,7 +205,10 @@ def _execute(command: Command, pipe: Connection) -> Report:
             is_check = "--check" in arguments
             has_plan = not (command.is_plain or command.kill_at or is_check)
             if name == "migrate" and has_plan and command.compares_plan:
-                migrate_as_planned(*arguments)
+                if command.watches_scans:
+                    unplanned_scans = _migrate_and_find_unplanned_scans(arguments)
+                else:
+                    migrate_as_planned(*arguments)
             else:
                 call_command(name, *arguments)
             if command.arguments[0] == "squashmigrations":
@@ -210,7 +218,20 @@ def _execute(command: Command, pipe: Connection) -> Report:
                 MigrationLoader(None).project_state().apps.get_models()
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the report has the error.
         return report_error(error, output)
-    return Report(Status.SUCCEEDED, output=output.getvalue())
+    return Report(Status.SUCCEEDED, "", output.getvalue(), unplanned_scans)
+
+
+def _migrate_and_find_unplanned_scans(arguments: list[str]) -> list[LockedScan]:
+    """Run migrate, and return the scans under a lock that its plan didn't report."""
+    with recording_locked_scans() as scans:
+        steps = migrate_as_planned(*arguments)
+    planned = {
+        (step["migration"], effect["table"])
+        for step in steps
+        for effect in step["tables"]
+        if effect["scans"] and effect["long_lock"]
+    }
+    return [scan for scan in scans if (scan.migration, scan.table) not in planned]
 
 
 def report_error(error: BaseException, output: io.StringIO) -> Report:

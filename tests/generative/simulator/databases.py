@@ -263,9 +263,9 @@ class Database:
         """Return the app and the name of each migration that is recorded as applied."""
         return set(self.query_rows("SELECT app, name FROM django_migrations"))
 
-    def enlarge_tables(self) -> None:
-        """Make all tables that have rows count as large. Only for PostgreSQL."""
-        for table in self.get_tables():
+    def enlarge_tables(self, tables: list[str]) -> None:
+        """Make tables count as large, if they have rows. Only for PostgreSQL."""
+        for table in tables:
             size_query = TABLE_SIZE.format(table=table)
             [(size,)] = self.query_rows(size_query)
             if size > 1_100_000:

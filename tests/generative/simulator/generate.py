@@ -50,6 +50,8 @@ CHANGES_IN_FIRST_KEYS = 5
 FIRST_CONSTRAINTS = 3
 # How often the arguments of a change are drawn before another type of change is tried.
 ATTEMPTS = 20
+# Lower seeds have tables of one size, which the tests that pin them rely on.
+FIRST_SEED_WITH_MIXED_SIZES = 10_000
 TIME_ZONES = ["UTC", "Pacific/Auckland", "America/Lima"]
 # Most themes have no proxies and no through model.
 ORDINARY_MODELS = ["Brand", "Product", "Lead", "Offer", "Book"]
@@ -390,6 +392,7 @@ def generate_history(
     use_tz = random.random() < 0.6
     if random.random() < 0.2:
         rollouts[-1].pull_requests.extend(team.invent_revised_field())
+    can_mix_sizes = has_large_tables and seed >= FIRST_SEED_WITH_MIXED_SIZES
     return History(
         first_release,
         rollouts,
@@ -398,6 +401,7 @@ def generate_history(
         has_partitions,
         time_zone=time_zone,
         use_tz=use_tz,
+        small_models=_choose_small_models(random, theme) if can_mix_sizes else [],
     )
 
 
@@ -409,6 +413,13 @@ def _get_team_class(theme: Theme) -> "type[Team]":
     if theme is BRANCHES:
         return BranchingTeam
     return Team
+
+
+def _choose_small_models(random: Random, theme: Theme) -> list[str]:
+    """Return about half of the models in half of the histories, and otherwise none."""
+    if random.random() >= 0.5:
+        return []
+    return [name for name in theme.model_names if random.random() < 0.5]
 
 
 def _plan_rollout(

@@ -1,6 +1,6 @@
 """A project's history as plain data, and its JSON form."""
 
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 from enum import EnumType, StrEnum
 from typing import Any
 
@@ -80,12 +80,15 @@ class History:
     # The settings TIME_ZONE and USE_TZ.
     time_zone: str = "UTC"
     use_tz: bool = True
+    # The models whose tables stay small despite has_large_tables.
+    small_models: list[str] = field(default_factory=list)
 
 
 def dump_history(history: History) -> dict[str, Any]:
     """Return the JSON form of a history."""
     return {
         "has_large_tables": history.has_large_tables,
+        "small_models": history.small_models,
         "extra": history.extra,
         "has_partitions": history.has_partitions,
         "time_zone": history.time_zone,
@@ -122,6 +125,7 @@ def load_history(data: dict[str, Any]) -> History:
         has_partitions=data.get("has_partitions", False),
         time_zone=data.get("time_zone", "UTC"),
         use_tz=data.get("use_tz", True),
+        small_models=data.get("small_models", []),
     )
 
 

@@ -21,6 +21,8 @@ class Outcome(StrEnum):
     GAP = auto()
     # A live release doesn't read the value that was written.
     DATA = auto()
+    # A large table is scanned or rewritten under a lock that the plan didn't report.
+    LOCK = auto()
     # The rows or the schema differ from those of plain Django.
     ROWS = auto()
     SCHEMA = auto()

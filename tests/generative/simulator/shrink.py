@@ -149,6 +149,8 @@ def _with_simpler_circumstances(history: History) -> Iterator[History]:
         yield replace(history, has_partitions=False)
     if history.has_large_tables:
         yield replace(history, has_large_tables=False)
+    for small_models in _without_each(history.small_models):
+        yield replace(history, small_models=small_models)
     for index, rollout in enumerate(history.rollouts):
         if rollout.runs_backfill:
             yield _with_rollout(history, index, replace(rollout, runs_backfill=False))

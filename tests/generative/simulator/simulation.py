@@ -27,7 +27,7 @@ from tests.generative.simulator.commands import (
     run_command,
 )
 from tests.generative.simulator.databases import Database, Schema
-from tests.generative.simulator.design import Design
+from tests.generative.simulator.design import APP_LABELS, Design
 from tests.generative.simulator.history import (
     Extra,
     History,
@@ -468,7 +468,16 @@ class Simulation:
     def _correct_rows(self) -> None:
         self.traffic.correct_rows()
         if self.history.has_large_tables:
-            self.database.enlarge_tables()
+            self.database.enlarge_tables(self._find_tables_to_enlarge())
+
+    def _find_tables_to_enlarge(self) -> list[str]:
+        """Return all tables but those of the small models and their join tables."""
+        # A renamed model's table starts with its original name too.
+        small_prefixes = tuple(
+            f"{APP_LABELS[name]}_{name.lower()}" for name in self.history.small_models
+        )
+        tables = self.database.get_tables()
+        return [table for table in tables if not table.startswith(small_prefixes)]
 
     # Running migrate.
 
@@ -479,7 +488,13 @@ class Simulation:
         role = None if self.history.extra is Extra.NONE else extras.OWNER_ROLE
         if arguments[0] == "migrate":
             arguments = [*arguments, "--noinput"]
-        return Command(folder, self.database, arguments, role=role)
+        return Command(
+            folder,
+            self.database,
+            arguments,
+            role=role,
+            watches_scans=self.history.has_large_tables,
+        )
 
     def _run(self, command: Command) -> Report:
         after_step = partial(self._check_step, command)
@@ -490,6 +505,10 @@ class Simulation:
         self.traffic.note_warnings(report.output)  # The command may have had no step.
         logger.info("[%s] $ %s", command.folder.name, " ".join(command.arguments))
         logger.info("%s%s", report.output, report.error)
+        if report.unplanned_scans:
+            scan = report.unplanned_scans[0]
+            message = f"{self.traffic.step} locks and scans {scan.table}: {scan.sql}"
+            raise Stop(Outcome.LOCK, message)
         if "may have to run again" in report.error and not command.kill_at:
             return self._answer_refusal(command, resuming.ResumeRefusal(report.error))
         return report

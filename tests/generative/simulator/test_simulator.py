@@ -88,6 +88,31 @@ def test_fixed_seeds_have_no_fault_with_partitions() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")
+def test_fixed_seeds_have_no_fault_with_mixed_sizes() -> None:
+    """Each seed widens the key of a small table that a large one references."""
+    assert_simulator_finds_no_fault("--seeds", "10373,11002,11078")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")
+def test_scan_under_an_unreported_lock_is_a_fault() -> None:
+    """Seed 10373 fails if a small table never gets a shadow column."""
+    sabotaged_simulator = textwrap.dedent("""
+        from syzygy.migrate.online.prebuild_planner import PrebuildPlanner
+        from tests.generative.simulator.cli import main
+
+        PrebuildPlanner._find_keys_from_large_tables = lambda self, table: []
+        main()
+    """)
+    command = [sys.executable, "-c", sabotaged_simulator, "--seeds", "10373"]
+
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+
+    assert "LOCK: migrate locks and scans shop_product" in output
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "vendor",
     [
@@ -145,7 +170,7 @@ def test_fixed_seeds_have_every_type_of_change() -> None:
 
 def test_history_survives_json() -> None:
     """A history, a random series of deployments, is the same when saved and loaded."""
-    for seed in range(20):
+    for seed in [*range(20), 10373]:
         history = generate_history(seed, list(Pipeline))
         assert load_history(json.loads(json.dumps(dump_history(history)))) == history
 
