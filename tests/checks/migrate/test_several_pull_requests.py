@@ -225,6 +225,17 @@ def test_rename_of_a_deployed_field_is_not_taken_for_a_new_one(books: Books) -> 
     assert DEPLOY_EARLIER in refusal()
 
 
+def test_third_party_models_are_not_to_be_edited(books: Books, settings: Any) -> None:
+    books.deploy()
+    books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
+    books.add(TRIM_TITLES)
+    books.add(migrations.RenameField("Book", "size", "pages"))
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0003_step": Stage.POST_DEPLOY}
+
+    assert DEPLOY_EARLIER in refusal()
+
+
 # A restriction is lifted before it's deployed.
 
 
