@@ -11,7 +11,7 @@ from django.db.migrations import AddField, CreateModel, RemoveField, RunSQL
 from django.db.models import IntegerField
 
 from syzygy import Stage
-from tests.support.books import Books
+from tests.support.books import Books, rename_by_conversion
 from tests.support.commands import migrate, refusal, roll_out, run
 from tests.support.diagnostics import find_codes
 from tests.support.rollbacks import old_release
@@ -22,6 +22,10 @@ ADD_PAGES = AddField("Book", "pages", IntegerField(null=True))
 DROP_PAGES_SQL = "ALTER TABLE shop_book DROP COLUMN pages"
 ADD_PAGES_SQL = "ALTER TABLE shop_book ADD COLUMN pages bigint"
 REBUILD_PAGES = RunSQL([DROP_PAGES_SQL, ADD_PAGES_SQL], RunSQL.noop)
+DROP_COPIES = RunSQL(
+    "ALTER TABLE shop_book DROP COLUMN copies",
+    state_operations=[RemoveField("Book", "copies")],
+)
 CREATE_VISIT = CreateModel("Visit", [("id", IntegerField(primary_key=True))])
 
 
@@ -270,6 +274,34 @@ def test_empty_database_accepts_the_rebuild(books: Books) -> None:
 
     assert find_codes(report, "error") == []
     assert applied() == ["0001", "0002", "0003"]
+
+
+def test_check_of_all_files_accepts_a_split_file_that_later_ones_need(
+    books: Books,
+) -> None:
+    """The later files can't be replayed without the one that's being checked."""
+    books.deploy(copies=IntegerField(null=True), size=IntegerField(null=True))
+    books.add(
+        *rename_by_conversion("size", "pages", IntegerField(null=True)),
+        DROP_COPIES,
+    )
+    books.add(RemoveField("Book", "pages"))
+
+    report = run("check_migrations", "--all")
+
+    assert find_codes(report, "error") == []
+
+
+def test_check_of_all_files_reports_a_mixed_file_that_later_ones_need(
+    books: Books,
+) -> None:
+    books.deploy(copies=IntegerField(null=True))
+    books.add(CREATE_VISIT, DROP_COPIES)
+    books.add(AddField("Visit", "pages", IntegerField(null=True)))
+
+    report = run("check_migrations", "--all", status=1)
+
+    assert find_codes(report, "error") == ["ambiguous-stage"]
 
 
 # Other SQL that drops something is still postponed.
