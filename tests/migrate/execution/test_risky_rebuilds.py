@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from django.db import migrations
+from django.db import connection, migrations
 from django.db.models import BigAutoField, BigIntegerField, Index, IntegerField
 
 from syzygy.database.backends import base
@@ -14,7 +14,8 @@ from tests.support.commands import migrate
 from tests.support.diagnostics import assert_same_diagnostics, find_warnings
 from tests.support.fields import refer
 from tests.support.marks import is_mariadb, only_mysql
-from tests.support.sql import column
+from tests.support.rollbacks import old_release
+from tests.support.sql import column, execute, query
 
 pytestmark = only_mysql
 
@@ -126,6 +127,30 @@ def test_postponed_rebuild_is_reported_by_the_command_that_runs_it(
     assert find_bug_warnings(before_rollout) == []
     assert len(find_bug_warnings(plan)) == 1
     assert len(find_bug_warnings(after_rollout)) == 1
+
+
+@pytest.mark.usefixtures("affected_server")
+def test_restoring_not_null_is_reported_as_a_rebuild_without_strict_mode(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Syzygy turns strict mode on for that step, so the table isn't copied."""
+    books.deploy(pages=IntegerField())
+    books.insert(title="Emma", pages=474)
+    books.count_as_large()
+    books.add(migrations.AlterField("Book", "pages", IntegerField(null=True)))
+    migrate()
+    not_strict = "SET SESSION sql_mode = ''"
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "init_command", not_strict)
+    execute(not_strict)
+    migrate("--pre-deploy", "--rollback-to", old_release())
+
+    plan = migrate("--rollback-to", old_release(), "--plan")
+    output = migrate("--rollback-to", old_release())
+
+    assert len(find_bug_warnings(plan)) == 1
+    assert find_warnings(output) == find_bug_warnings(plan)
+    assert column("pages") == [474]
+    assert query("SELECT @@sql_mode") == [("",)]
 
 
 @pytest.mark.usefixtures("affected_server")

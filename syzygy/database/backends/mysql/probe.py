@@ -134,6 +134,9 @@ class Prober:
         with closing(self.backend.server.copy_connection()) as connection:
             session = Backend(connection)
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
+            # A step may have changed the mode, which affects how a table is altered.
+            sql_mode = self.backend.query_value("SELECT @@sql_mode")
+            session.execute("SET SESSION sql_mode = %s", sql_mode)
             _leave_binary_log(session)
             _lock_copy(session)
             # Drop any leftover copy. If this user doesn't have the DROP privilege, this
