@@ -6,13 +6,15 @@ from collections.abc import Callable
 
 import pytest
 from django.db import connection, migrations
+from django.db.migrations.operations.base import Operation
 from django.db.models import BigAutoField, BigIntegerField, Index, IntegerField
 
 from syzygy.database.backends import base
 from tests.support.books import Books
 from tests.support.commands import migrate
 from tests.support.diagnostics import assert_same_diagnostics, find_warnings
-from tests.support.fields import refer
+from tests.support.fields import char, refer
+from tests.support.logins import as_user
 from tests.support.marks import is_mariadb, only_mysql
 from tests.support.rollbacks import old_release
 from tests.support.sql import column, execute, query
@@ -201,7 +203,7 @@ def test_rebuild_is_reported_even_if_its_migration_also_copies_the_table(
     ids=["instant addition", "instant drop", "index", "copy"],
 )
 def test_other_ways_to_alter_a_large_table_get_no_warning(
-    books: Books, operation: migrations.operations.base.Operation
+    books: Books, operation: Operation
 ) -> None:
     books.deploy(pages=IntegerField())
     books.insert(title="Emma", pages=474)
@@ -212,6 +214,31 @@ def test_other_ways_to_alter_a_large_table_get_no_warning(
 
     assert find_bug_warnings(output) == []
     books.assert_same_as_django()
+
+
+@pytest.mark.usefixtures("affected_server")
+@pytest.mark.parametrize(
+    ("operation", "warnings"),
+    [
+        (migrations.AddField("Book", "stock", IntegerField(default=1)), 0),
+        (migrations.AlterField("Book", "isbn", char(13)), 0),
+        (migrations.AlterField("Book", "isbn", char(13, null=True)), 1),
+    ],
+    ids=["instant", "longer", "longer and nullable"],
+)
+def test_user_without_global_privileges_is_only_warned_of_real_rebuilds(
+    books: Books, operation: Operation, warnings: int
+) -> None:
+    """Without PROCESS, Syzygy can't see whether its trial rebuilt the empty copy."""
+    books.deploy(isbn=char(10))
+    books.insert(title="Emma", isbn="0141439580")
+    books.count_as_large()
+    books.add(operation)
+
+    with as_user(books, "ALL"):
+        output = migrate("--pre-deploy")
+
+    assert len(find_bug_warnings(output)) == warnings
 
 
 @pytest.mark.usefixtures("affected_server")

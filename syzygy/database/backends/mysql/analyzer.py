@@ -1,6 +1,7 @@
 """Work out what a statement locks on MySQL and MariaDB, and how much work it does."""
 
 from syzygy.analysis.sql.locks import ROW_LOCKS, Blocks, Lock, Work
+from syzygy.analysis.table_changes import AlteredColumn
 from syzygy.database.backends import errors
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.mysql import online, predictions, probe, probe_fallback
@@ -103,21 +104,30 @@ def _interpret(statement: Statement, result: probe.Result) -> Access:
         if answer.reason:
             return _describe_copy(statement, f"({answer.reason})")
         return _describe_copy(statement, "for this change")
-    work = _get_online_work(statement.sql, result)
+    work = _get_online_work(statement, result)
     if work is Work.NONE:
         return Access(statement.table, METADATA_LOCK)
     return Access(statement.table, ONLINE, work)
 
 
-def _get_online_work(sql: str, result: probe.Result) -> Work:
+def _get_online_work(statement: Statement, result: probe.Result) -> Work:
     """Return whether an online statement scans its table, rewrites it, or neither."""
     if result.answer is Algorithm.INSTANT:
         return Work.NONE
-    if result.is_rebuilt is None:
-        return _estimate_work_in_place(sql)
+    # Without the PROCESS privilege, the probe can't tell whether the table is rebuilt.
+    # But if the server can change a varchar's length in place, it never rebuilds it.
+    if result.is_rebuilt is None and not _only_changes_length(statement):
+        return _estimate_work_in_place(statement.sql)
     if result.is_rebuilt:
         return Work.REWRITE
-    return _get_work_without_rebuild(sql)
+    return _get_work_without_rebuild(statement.sql)
+
+
+def _only_changes_length(statement: Statement) -> bool:
+    change = statement.change
+    if not isinstance(change, AlteredColumn):
+        return False
+    return change.altered_options == {"max_length"}
 
 
 def _estimate_work_in_place(sql: str) -> Work:
