@@ -1298,6 +1298,31 @@ def test_key_is_widened_through_a_chain_of_small_tables(books: Books) -> None:
 
 @only_postgresql
 @with_mixed_sizes
+def test_key_is_widened_if_a_partitioned_table_references_it(books: Books) -> None:
+    """A partitioned table can't have a shadow column, but this one needs none."""
+    deploy_one_shelf_with_many_books(books)
+    for sql in (
+        "DROP TABLE shop_book",
+        """
+        CREATE TABLE shop_book (
+            id bigint PRIMARY KEY,
+            title text,
+            shelf_id bigint REFERENCES shop_shelf DEFERRABLE INITIALLY DEFERRED
+        ) PARTITION BY RANGE (id)
+        """,
+        "CREATE TABLE shop_book_all PARTITION OF shop_book DEFAULT",
+        "INSERT INTO shop_book SELECT n, 'Emma', 1 FROM generate_series(1, 1000) n",
+    ):
+        books.execute_in_both(sql)
+    books.add(WIDEN_SHELF_ID)
+
+    roll_out_without_locked_scans()
+
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@with_mixed_sizes
 def test_small_table_is_created_referenced_and_widened_in_one_deployment(
     books: Books,
 ) -> None:

@@ -100,17 +100,22 @@ def is_inherited(editor: BaseDatabaseSchemaEditor, statement: Statement) -> bool
 
 
 def get_build_plan(
-    editor: BaseDatabaseSchemaEditor, statement: Statement, partition: str
+    editor: BaseDatabaseSchemaEditor,
+    statement: Statement,
+    partition: str,
+    shadow_columns: online.ShadowColumns,
 ) -> BuildPlan:
     """Return a plan to build a statement's index or foreign key on one partition.
 
     When Django's statement later runs on the parent table, it attaches the partition's
     index or foreign key instead of building a new one. Raise ``ValueError`` if the
     statement doesn't create anything that can be built in advance.
+
+    A partition has no shadow columns, but a foreign key may have to reference one.
     """
     placeholders = {**statement.placeholders, "table": partition}
     on_partition = Statement.from_template(statement.template, placeholders)
-    build_plan = online.get_build_plan(editor, on_partition, shadow_columns={})
+    build_plan = online.get_build_plan(editor, on_partition, shadow_columns)
     if build_plan is None:
         raise ValueError(f"Nothing can be built for {statement.sql}")
     build = build_plan.build
