@@ -140,6 +140,25 @@ def test_file_that_also_adds_the_field_is_split_by_makemigrations(books: Books) 
     books.assert_same_as_django()
 
 
+def test_file_that_adds_a_unique_field_is_split_by_makemigrations(books: Books) -> None:
+    books.deploy(code=char())
+    books.insert(title="Emma", code="a")
+    isbn = char(13, null=True, unique=True)
+    books.add(
+        migrations.RemoveField("Book", "code"),
+        migrations.AddField("Book", "isbn", isbn),
+    )
+
+    assert REGENERATE in refusal()
+
+    books.delete("0002_step")
+    make_migrations(books, {"Book.isbn": isbn, "Book.code": None})
+    roll_out()
+
+    assert column("isbn") == [None]
+    books.assert_same_as_django()
+
+
 # Something is renamed before it's deployed, behind a postponed migration.
 
 
