@@ -1,7 +1,7 @@
 """Warn about long locks on large tables, and refuse them above the size limit.
 
-The same look at the steps shows whether MySQL will rebuild a large table in place,
-which can lose a row on some versions.
+Also warn if MySQL will rebuild a large table in place, which can lose a row on some
+versions.
 """
 
 from collections.abc import Iterator, Sequence
