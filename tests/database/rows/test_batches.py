@@ -19,6 +19,7 @@ from django.db.models import (
     ForeignKey,
     IntegerField,
     JSONField,
+    Manager,
     ManyToManyField,
     Max,
     OneToOneField,
@@ -390,6 +391,76 @@ def test_row_that_a_client_excludes_through_a_join_is_not_overwritten(
         migrate()
 
     assert column("n") == [None, 1, 7]
+
+
+@only_postgresql
+def test_row_that_a_client_excludes_through_a_subquery_is_not_overwritten(
+    books: Books,
+) -> None:
+    """No book has a published sequel, until a client publishes book 3."""
+    books.deploy(
+        n=IntegerField(null=True), prequel=ForeignKey("shop.Book", CASCADE, null=True)
+    )
+    books.insert(title="draft")
+    books.insert(title="draft")
+    books.insert(title="draft", prequel_id=2)
+    # Django writes a negated lookup on a to-many relation as a subquery.
+    has_no_published_sequel = ~Q(book__title="Emma")
+    books.add(
+        Backfill("Book", "n", from_row=seven, where=has_no_published_sequel),
+        atomic=False,
+    )
+
+    with client_commits_during(
+        "SELECT .*shop_book.* FOR NO KEY UPDATE",
+        "BEGIN",
+        "UPDATE shop_book SET title = 'Emma' WHERE id = 3",
+        "UPDATE shop_book SET n = 1 WHERE id = 2",
+    ):
+        migrate()
+
+    assert column("n") == [7, 1, 7]
+
+
+class PrequelManager(Manager[Any]):
+    use_in_migrations = True
+
+    def get_queryset(self) -> Any:
+        return super().get_queryset().select_related("prequel")
+
+
+def measure_prequels_title(book: Any) -> int:
+    return len(book.prequel.title) if book.prequel else 0
+
+
+@only_postgresql
+def test_function_sees_a_clients_write_to_a_row_that_the_manager_joins(
+    books: Books,
+) -> None:
+    books.deploy(
+        n=IntegerField(null=True), prequel=ForeignKey("shop.Book", CASCADE, null=True)
+    )
+    books.insert(title="draft")
+    books.insert(title="draft")
+    execute("UPDATE shop_book SET prequel_id = 2 WHERE id = 1")
+    books.add(
+        migrations.AlterModelManagers("Book", [("objects", PrequelManager())]),
+        migrations.AlterModelOptions("Book", {"base_manager_name": "objects"}),
+    )
+    books.add(
+        Backfill("Book", "n", from_row=measure_prequels_title, where=Q()),
+        atomic=False,
+    )
+
+    with client_commits_during(
+        "SELECT .*shop_book.* FOR NO KEY UPDATE",
+        "BEGIN",
+        "UPDATE shop_book SET title = 'Emma' WHERE id = 2",
+        "UPDATE shop_book SET n = 4 WHERE id = 1",
+    ):
+        migrate()
+
+    assert column("n") == [4, 0]
 
 
 def make_both_novels_sagas(books: Books) -> None:
