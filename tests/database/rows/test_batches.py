@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from threading import Event
 from typing import Any
 from uuid import uuid4
@@ -12,9 +12,11 @@ from uuid import uuid4
 import pytest
 from django.core.management import CommandError
 from django.db import OperationalError, connection, migrations, router
+from django.db.migrations.loader import MigrationLoader
 from django.db.models import (
     CASCADE,
     BigIntegerField,
+    CompositePrimaryKey,
     F,
     ForeignKey,
     IntegerField,
@@ -26,6 +28,7 @@ from django.db.models import (
     Q,
     UUIDField,
 )
+from django.db.models.expressions import RawSQL
 
 from syzygy.database.backends import get_backend
 from syzygy.database.rows import backfills, batches
@@ -355,14 +358,18 @@ def test_row_that_starts_to_match_after_the_lock_is_not_overwritten(
         Backfill("Novel", "cents", from_row=price_in_cents, where=has_cents),
         atomic=False,
     )
-
-    with client_commits_during(
-        "SELECT .*title.* FOR NO KEY UPDATE",
+    locking_query = "SELECT .*shop_novel.* FOR NO KEY UPDATE"
+    client = client_commits_during(
+        locking_query,
         "UPDATE shop_novel SET cents = 100 WHERE book_ptr_id = 3",
         "BEGIN",
         "UPDATE shop_book SET price = 2 WHERE id = 3",
         "UPDATE shop_novel SET cents = 200 WHERE book_ptr_id = 3",
-    ):
+    )
+    stack = ExitStack()
+
+    # The query runs twice. Start watching during the first run, to catch the second.
+    with before_statement(locking_query, lambda: stack.enter_context(client)), stack:
         migrate()
 
     assert query("SELECT cents FROM shop_novel ORDER BY 1") == [(100,), (100,), (200,)]
@@ -393,9 +400,20 @@ def test_row_that_a_client_excludes_through_a_join_is_not_overwritten(
     assert column("n") == [None, 1, 7]
 
 
+PREQUELS_OF_EMMA = RawSQL("select prequel_id from shop_book where title = 'Emma'", [])
+
+
 @only_postgresql
+@pytest.mark.parametrize(
+    "has_no_published_sequel",
+    [
+        # Django writes a negated lookup on a to-many relation as a subquery.
+        pytest.param(~Q(book__title="Emma"), id="negated"),
+        pytest.param(~Q(pk__in=PREQUELS_OF_EMMA), id="raw"),
+    ],
+)
 def test_row_that_a_client_excludes_through_a_subquery_is_not_overwritten(
-    books: Books,
+    books: Books, has_no_published_sequel: Q
 ) -> None:
     """No book has a published sequel, until a client publishes book 3."""
     books.deploy(
@@ -404,8 +422,6 @@ def test_row_that_a_client_excludes_through_a_subquery_is_not_overwritten(
     books.insert(title="draft")
     books.insert(title="draft")
     books.insert(title="draft", prequel_id=2)
-    # Django writes a negated lookup on a to-many relation as a subquery.
-    has_no_published_sequel = ~Q(book__title="Emma")
     books.add(
         Backfill("Book", "n", from_row=seven, where=has_no_published_sequel),
         atomic=False,
@@ -461,6 +477,43 @@ def test_function_sees_a_clients_write_to_a_row_that_the_manager_joins(
         migrate()
 
     assert column("n") == [4, 0]
+
+
+@pytest.mark.parametrize(
+    "key_fields",
+    [
+        pytest.param({"token": UUIDField(default=uuid4, primary_key=True)}, id="uuid"),
+        pytest.param(
+            {
+                "pk": CompositePrimaryKey("book", "token"),
+                "token": UUIDField(default=uuid4),
+            },
+            id="composite",
+        ),
+    ],
+)
+def test_function_with_a_join_fills_rows_whose_keys_need_converting(
+    books: Books, key_fields: dict[str, Any]
+) -> None:
+    books.deploy("'Emma'")
+    fields = {
+        **key_fields,
+        "book": ForeignKey("shop.Book", CASCADE),
+        "n": IntegerField(null=True),
+    }
+    books.add(migrations.CreateModel("Copy", list(fields.items())))
+    migrate()
+    copies = (
+        MigrationLoader(None).project_state().apps.get_model("shop", "Copy").objects
+    )
+    copies.bulk_create([copies.model(book_id=1), copies.model(book_id=1)])
+    books.add(
+        Backfill("Copy", "n", from_row=seven, where=Q(book__title="Emma")), atomic=False
+    )
+
+    migrate()
+
+    assert query("SELECT n FROM shop_copy") == [(7,), (7,)]
 
 
 def make_both_novels_sagas(books: Books) -> None:

@@ -9,10 +9,12 @@ import pytest
 from django.core.management import CommandError
 from django.db import connection, migrations
 from django.db.models import (
+    CASCADE,
     BigIntegerField,
     DateTimeField,
     F,
     Field,
+    ForeignKey,
     Index,
     IntegerField,
     Q,
@@ -116,6 +118,34 @@ def test_batch_reads_only_its_range_of_keys(
     # A batch has at most 210 rows, and several queries. The first batches of a
     # conversion are those of its two trials, which lock no row and are larger.
     assert max(later - earlier for earlier, later in pairwise(reads[4:])) < 5000
+
+
+@only_postgresql
+def test_subquery_does_not_scan_its_table_for_each_row(books: Books) -> None:
+    """The key has no index, so each query that looks for sequels scans the table.
+
+    The backfill fills 500 of the 20,000 books, and needs a few such queries per batch.
+    """
+    if int(query("SHOW server_version_num")[0][0]) < 180_000:
+        pytest.skip("Older servers may choose such a plan to verify a batch.")
+    prequel = ForeignKey("shop.Book", CASCADE, null=True, db_index=False)
+    books.deploy(n=IntegerField(null=True), prequel=prequel)
+    execute(
+        "INSERT INTO shop_book (title, prequel_id) "
+        "SELECT n, n % 20000 + 1 FROM generate_series(1, 20000) n; ANALYZE shop_book"
+    )
+    has_no_sequel_with_same_title = ~Q(book__title=F("title"))
+    where = has_no_sequel_with_same_title & Q(id__gt=19_500)
+    books.add(Backfill("Book", "n", from_row=get_key, where=where), atomic=False)
+
+    migrate()
+
+    execute("SELECT pg_stat_force_next_flush()")
+    [(scan_count,)] = query(
+        "SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'shop_book'"
+    )
+    assert scan_count < 100
+    assert query("SELECT COUNT(n) FROM shop_book") == [(500,)]
 
 
 @only_postgresql
