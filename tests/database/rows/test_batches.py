@@ -516,6 +516,30 @@ def test_function_with_a_join_fills_rows_whose_keys_need_converting(
     assert query("SELECT n FROM shop_copy") == [(7,), (7,)]
 
 
+def describe_as_sold(book: Any) -> dict[str, bool]:
+    return {"sold": True}
+
+
+@only_postgresql
+def test_function_does_not_need_a_valid_default_ordering(books: Books) -> None:
+    """``RenameField`` leaves the old name in ``Meta.ordering``."""
+    books.deploy(
+        "'Emma', '{}'",
+        "'Persuasion', '{}'",
+        data=JSONField(),
+        options={"ordering": ["title"]},
+    )
+    books.add(migrations.RenameField("Book", "title", "name"))
+    books.add(
+        Backfill("Book", "data", from_row=describe_as_sold, where=Q(data={})),
+        atomic=False,
+    )
+
+    migrate()
+
+    assert query("SELECT data ->> 'sold' FROM shop_book") == [("true",), ("true",)]
+
+
 def make_both_novels_sagas(books: Books) -> None:
     link = OneToOneField("shop.Novel", CASCADE, parent_link=True, primary_key=True)
     books.add(
