@@ -27,7 +27,7 @@ from syzygy.database.backends.errors import is_interruption
 from syzygy.database.backends.timeouts import LockNotGranted
 from syzygy.operations import ConvertFields
 from tests.support.books import Books
-from tests.support.commands import migrate
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import refused_with
 from tests.support.fields import refer
 from tests.support.interference import before, cancel, client
@@ -417,6 +417,33 @@ def test_interrupted_prebuilding_does_not_lead_to_a_rewrite(
     assert next(calls) > 1  # The statement was sent at least once.
     migrate()
     assert query(file_of_table) == original_file
+    books.assert_same_as_django()
+
+
+@only_mysql
+def test_second_cancellation_during_the_cleanup_is_explained(books: Books) -> None:
+    """An ALTER TABLE is canceled, and so is the reset of its lock timeout."""
+    books.deploy("'Emma'")
+    books.add(migrations.AddField("Book", "n", IntegerField(null=True)))
+    driver = connection.connection
+    send = driver.query
+    doomed = [b"ALTER TABLE `shop_book`", b"SET SESSION lock_wait_timeout"]
+
+    def cancel_in_turn(sql: bytes) -> None:
+        if doomed and sql.startswith(doomed[0]):
+            doomed.pop(0)
+            sql = b"KILL QUERY CONNECTION_ID()"
+        send(sql)
+
+    driver.query = cancel_in_turn
+
+    output = run("migrate", status=1)
+
+    assert not doomed
+    assert "shop.0002_step failed with a database error" in output
+    assert "Query execution was interrupted" in output
+    connection.close()  # The command's process would have ended.
+    migrate()
     books.assert_same_as_django()
 
 

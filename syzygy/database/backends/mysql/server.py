@@ -31,4 +31,5 @@ def clean_up_session(
     """
     driver_connection = connection.connection
     if driver_connection is not None and connection.is_usable():
-        driver_connection.cursor().execute(sql, params)
+        with connection.wrap_database_errors:
+            driver_connection.cursor().execute(sql, params)
