@@ -311,6 +311,26 @@ def test_no_update_is_advised_although_the_triggers_have_filled_some_old_values(
     assert find_statements(error) == []
 
 
+def test_row_that_was_written_after_a_failed_rollback_is_fixed_as_documented(
+    books: Books,
+) -> None:
+    """An old pod restarts and writes to one row, so the error suggests an UPDATE."""
+    books.deploy("'Emma', 474", "'Kim', 368", pages=models.IntegerField(null=True))
+    total = models.IntegerField(null=True)
+    convert_then_fail_to_roll_back(
+        books, *rename_by_conversion("pages", "total", total)
+    )
+    execute("UPDATE shop_book SET pages = 369 WHERE title = 'Kim'")
+
+    error = run("migrate", "--pre-deploy", status=1)
+
+    assert "If this release was rolled back earlier and is no longer live" in error
+
+    execute("UPDATE shop_book SET total = 369 WHERE title = 'Kim'")
+    migrate()
+    assert column("total") == [474, 369]
+
+
 def test_no_update_is_advised_that_would_compute_a_value_from_null(
     books: Books,
 ) -> None:
