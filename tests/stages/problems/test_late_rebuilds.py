@@ -19,6 +19,7 @@ from tests.support.schema import schema
 from tests.support.sql import applied, column, execute
 
 ADD_PAGES = AddField("Book", "pages", IntegerField(null=True))
+REMOVE_PAGES = RemoveField("Book", "pages")
 DROP_PAGES_SQL = "ALTER TABLE shop_book DROP COLUMN pages"
 ADD_PAGES_SQL = "ALTER TABLE shop_book ADD COLUMN pages bigint"
 REBUILD_PAGES = RunSQL([DROP_PAGES_SQL, ADD_PAGES_SQL], RunSQL.noop)
@@ -89,6 +90,53 @@ def test_rebuild_of_a_column_that_sql_has_added_is_refused(books: Books) -> None
     books.deploy()
     books.add(migrations.SeparateDatabaseAndState([RunSQL(ADD_PAGES_SQL)], [ADD_PAGES]))
     books.add(REBUILD_PAGES)
+
+    assert "drops shop_book.pages after the rollout" in read_refusal()
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        pytest.param(
+            [RunSQL([DROP_PAGES_SQL, ADD_PAGES_SQL], "", [REMOVE_PAGES, ADD_PAGES])],
+            id="state-operations",
+        ),
+        pytest.param(
+            [RunSQL(DROP_PAGES_SQL, "", [REMOVE_PAGES]), ADD_PAGES], id="add-field"
+        ),
+    ],
+)
+def test_rebuild_that_also_removes_and_adds_the_field_is_refused(
+    books: Books, operations: list[Any]
+) -> None:
+    books.deploy()
+    books.add(ADD_PAGES)
+    books.add(*operations, stage=Stage.POST_DEPLOY)
+
+    assert "drops shop_book.pages after the rollout" in read_refusal()
+
+    books.correct(*operations, stage=Stage.PRE_DEPLOY, ignore="wrong-stage")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title, pages) VALUES ('Emma', 474)")
+    migrate()
+    assert column("pages") == [474]
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        pytest.param([REBUILD_PAGES], id="one-operation"),
+        pytest.param([RunSQL(DROP_PAGES_SQL), RunSQL(ADD_PAGES_SQL)], id="two"),
+    ],
+)
+def test_rebuild_beside_an_unrelated_rename_is_refused(
+    books: Books, operations: list[Any]
+) -> None:
+    books.deploy()
+    execute("ALTER TABLE shop_book ADD COLUMN notes integer")
+    books.add(ADD_PAGES)
+    rename = RunSQL("ALTER TABLE shop_book RENAME COLUMN notes TO old_notes")
+    books.add(*operations, rename, stage=Stage.POST_DEPLOY)
 
     assert "drops shop_book.pages after the rollout" in read_refusal()
 
@@ -317,6 +365,19 @@ def test_rebuild_of_an_old_column_is_postponed(books: Books) -> None:
     assert applied() == ["0001", "0002"]
 
 
+def test_rebuild_that_removes_and_adds_an_old_field_is_postponed(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.add(AddField("Book", "copies", IntegerField(null=True)))
+    books.add(
+        RunSQL([DROP_PAGES_SQL, ADD_PAGES_SQL], "", [REMOVE_PAGES, ADD_PAGES]),
+        stage=Stage.POST_DEPLOY,
+    )
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002"]
+
+
 def test_rebuild_of_a_moved_models_old_column_is_postponed(books: Books) -> None:
     """The model is new to the state, but the old release has its table too."""
     books.deploy(pages=IntegerField(null=True))
@@ -395,20 +456,35 @@ def test_column_that_is_only_added_after_the_rollout_may_be_dropped_first(
     assert applied() == ["0001", "0002"]
 
 
-def test_new_column_may_be_swapped_for_a_copy_after_the_rollout(books: Books) -> None:
-    books.deploy()
-    books.add(ADD_PAGES)
-    books.add(
-        RunSQL(
+@pytest.mark.parametrize(
+    "statements",
+    [
+        pytest.param(
             [
                 "ALTER TABLE shop_book ADD COLUMN spare bigint",
                 "UPDATE shop_book SET spare = pages",
                 DROP_PAGES_SQL,
                 "ALTER TABLE shop_book RENAME COLUMN spare TO pages",
-            ]
+            ],
+            id="rename-last",
         ),
-        stage=Stage.POST_DEPLOY,
-    )
+        pytest.param(
+            [
+                "ALTER TABLE shop_book RENAME COLUMN pages TO spare",
+                ADD_PAGES_SQL,
+                "UPDATE shop_book SET pages = spare",
+                "ALTER TABLE shop_book DROP COLUMN spare",
+            ],
+            id="rename-first",
+        ),
+    ],
+)
+def test_new_column_may_be_swapped_for_a_copy_after_the_rollout(
+    books: Books, statements: list[Any]
+) -> None:
+    books.deploy()
+    books.add(ADD_PAGES)
+    books.add(RunSQL(statements), stage=Stage.POST_DEPLOY)
 
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, pages) VALUES ('Emma', 474)")
