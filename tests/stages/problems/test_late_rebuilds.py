@@ -14,6 +14,7 @@ from syzygy import Stage
 from tests.support.books import Books, rename_by_conversion
 from tests.support.commands import migrate, refusal, roll_out, run
 from tests.support.diagnostics import find_codes
+from tests.support.marks import only_mysql, only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute
@@ -127,6 +128,12 @@ def test_rebuild_that_also_removes_and_adds_the_field_is_refused(
     [
         pytest.param([REBUILD_PAGES], id="one-operation"),
         pytest.param([RunSQL(DROP_PAGES_SQL), RunSQL(ADD_PAGES_SQL)], id="two"),
+        pytest.param(
+            [RunSQL(DROP_PAGES_SQL.upper()), RunSQL(ADD_PAGES_SQL)], id="uppercase"
+        ),
+        pytest.param(
+            [RunSQL(DROP_PAGES_SQL, "", [REMOVE_PAGES]), ADD_PAGES], id="add-field"
+        ),
     ],
 )
 def test_rebuild_beside_an_unrelated_rename_is_refused(
@@ -476,6 +483,25 @@ def test_column_that_is_only_added_after_the_rollout_may_be_dropped_first(
                 "ALTER TABLE shop_book DROP COLUMN spare",
             ],
             id="rename-first",
+        ),
+        pytest.param(
+            [
+                "ALTER TABLE shop_book ADD COLUMN spare bigint",
+                "UPDATE shop_book SET spare = pages",
+                "ALTER TABLE shop_book DROP pages, CHANGE spare `Pages` bigint",
+            ],
+            id="change",
+            marks=only_mysql,
+        ),
+        pytest.param(
+            [
+                "ALTER TABLE shop_book ADD COLUMN spare bigint",
+                "UPDATE shop_book SET spare = pages",
+                DROP_PAGES_SQL,
+                'alter table public."shop_book" rename spare to "pages"',
+            ],
+            id="other-spelling",
+            marks=only_postgresql,
         ),
     ],
 )
