@@ -12,6 +12,7 @@ Start with ``operation_info.py``, which describes what a single operation does.
 - ``lineage.py`` tracks fields and models across renames, and ``reused_names.py`` finds
   the indexes that stay behind when a field takes over another's name.
 - ``sources.py`` finds the tables that SQL copies rows from.
+- ``migration_files.py`` finds operations and ignore comments in a migration's source.
 - ``graph.py`` looks up migrations in the migration graph.
 - ``usage.py`` tracks where the models and the actual tables differ.
 - ``sql/`` parses SQL, and ``states/`` renders the models that each operation needs.

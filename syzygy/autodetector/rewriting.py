@@ -16,8 +16,8 @@ from django.db.migrations.writer import MigrationWriter
 
 from syzygy import conf
 from syzygy.analysis.graph import MigrationKey, get_ancestry
+from syzygy.analysis.migration_files import find_ignored_codes, read_lines
 from syzygy.analysis.operation_info import OperationInfo, analyze
-from syzygy.checks.base.ignore_comments import find_ignored_codes, read_lines
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import Loader
 from syzygy.diagnostics import make_error
