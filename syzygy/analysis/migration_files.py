@@ -30,6 +30,13 @@ def is_ignored(code: str, migration: Migration, position: int) -> bool:
     return code in ignored_codes
 
 
+def is_ignored_anywhere(code: str, migration: Migration) -> bool:
+    """Return whether a code is ignored for any of a migration's operations."""
+    by_comments = find_ignored_codes(read_lines(migration.__module__))
+    by_settings = conf.get_ignored_codes(migration.app_label, migration.name)
+    return code in by_comments | by_settings
+
+
 def read_place(migration: Migration, position: int | None) -> tuple[int, set[str]]:
     """Return an operation's line number and the codes that are ignored for it.
 

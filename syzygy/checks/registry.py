@@ -53,6 +53,7 @@ CHECKS = [
     "atomic_backfill.check_atomic_loop",
     "atomic_backfill.check_batches_after_schema_change",
     "joined_backfill.report_joined_backfills",
+    "unsafe_rebuild.report_unsafe_rebuilds",
 ]
 
 

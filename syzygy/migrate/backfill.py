@@ -20,6 +20,7 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.operation_info import analyze_migration
 from syzygy.analysis.sql.locks import ROW_LOCKS, Work
 from syzygy.analysis.states import ModelKey
+from syzygy.database.backends import get_backend
 from syzygy.database.backends.statements import Access
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.tables import Journal
@@ -84,6 +85,7 @@ class Job:
         ``CommandError``.
         """
         journal = self.loader.journal
+        connection = journal.connection
         check = partial(require_postponed, journal, get_key(self.migration))
         operation = copy(self.operation)
         # This backfill may read values that the earlier ones set, so skip rows where
@@ -98,9 +100,9 @@ class Job:
                 operation.where &= Q((f"{name}__isnull", False))
         check()
         try:
-            operation.update_rows(
-                journal.connection, self.migration.app_label, self.state, within, check
-            )
+            with get_backend(connection).rows.storing_strictly():
+                app_label = self.migration.app_label
+                operation.update_rows(connection, app_label, self.state, within, check)
         except DatabaseError:
             # If "migrate" has run in the meantime, a later migration may have dropped a
             # column. Report that as NotPostponed rather than as a database error.

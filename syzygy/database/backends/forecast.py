@@ -44,6 +44,9 @@ class Forecast:
     renamed_tables: dict[str, str] = field(default_factory=dict)
     # Whether the plan resumes an interrupted migration.
     is_resumed: bool = False
+    # Whether the plan is for people to read, which makes it worth trying out statements
+    # even on small tables.
+    is_printed: bool = False
 
     def add(self, statement: Statement) -> None:
         """Record a planned statement, and its effect on table names and triggers."""
@@ -75,6 +78,7 @@ class Forecast:
             triggers=dict(self.triggers),
             renamed_tables=dict(self.renamed_tables),
             is_resumed=self.is_resumed,
+            is_printed=self.is_printed,
         )
 
     def get_current_name(self, table: str) -> str:

@@ -35,6 +35,8 @@ class Statement:
     needs_no_scan: bool = False
     # The connection's vendor, or "" to use the default database's.
     vendor: str = ""
+    # The value of EditorOptions.accepts_rebuilds for the statement's migration.
+    accepts_rebuild: bool = False
     # The change made to the table by the operation that generated this SQL, if known.
     change: TableChange | None = field(default=None, compare=False)
 
@@ -50,6 +52,11 @@ class Statement:
     def get_placeholder(self, name: str) -> str:
         """Return the SQL for a placeholder, such as "table", or "" if there is none."""
         return str(self.placeholders.get(name, ""))
+
+    @property
+    def is_generated(self) -> bool:
+        """Whether Django or Syzygy wrote the statement, rather than the project."""
+        return bool(self.template or self.placeholders or self.needs_no_scan)
 
     @property
     def quoted_table(self) -> str:
@@ -95,11 +102,13 @@ class LongLockCause(NamedTuple):
 
     ``cause`` is a sentence fragment to use in a message. If the lock depends on
     something only the server knows, such as its version, ``depends_on`` names it.
+    ``needs_rebuild`` means that the remedy relies on MySQL rebuilding a table in place.
     """
 
     cause: str
     remedy: Prose
     depends_on: str = ""
+    needs_rebuild: bool = False
 
 
 @dataclass(frozen=True)

@@ -3,8 +3,7 @@
 Start with ``executor.py``. The other modules are:
 
 - ``long_locks.py``: refuses a long lock on a table above ``MIGRATION_LONG_LOCK_LIMIT``,
-  and warns about other long locks, including those of postponed migrations. It also
-  warns about rebuilds on a version of MySQL that can lose a row.
+  and warns about other long locks, including those of postponed migrations.
 - ``recording.py``: records releases and deployments in the journal.
 - ``reporting.py``: prints and logs each step, sends ``pre_step`` and ``post_step``, and
   adds advice to a database error.

@@ -71,7 +71,7 @@ class Executor:
         self.deployment_recorder = DeploymentRecorder(planner)
         self.release_recorder = ReleaseRecorder(planner)
         self.reporter = Reporter(planner, progress_callback, stdout, sender=Executor)
-        self.long_locks = LongLockGuard(self.database)
+        self.long_locks = LongLockGuard()
         self.receivers = ReceiverWatcher(self.connection)
         self.outcomes = OutcomeWatcher(planner)
         # Whether a step has changed the schema or the data. Read-only steps, optional
@@ -164,7 +164,12 @@ class Executor:
             planned = assess(self.database, step)
             self.long_locks.check_step(planned)
         self.deployment_recorder.begin_step(step)
-        with self.reporter.reporting(step, planned), self.receivers.watching(step):
+        with (
+            self.reporter.reporting(step, planned),
+            self.receivers.watching(step),
+            # A migration may have the project's own code. See steps/strict_mode.py.
+            nullcontext() if step.migration_run else self.database.storing_strictly(),
+        ):
             step.run()
         if step.is_pending_work:
             self.has_changed_database = True

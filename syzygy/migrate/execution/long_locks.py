@@ -1,8 +1,4 @@
-"""Warn about long locks on large tables, and refuse them above the size limit.
-
-Also warn if MySQL will rebuild a large table in place, which can lose a row on some
-versions.
-"""
+"""Warn about long locks on large tables, and refuse them above the size limit."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -19,10 +15,9 @@ from syzygy.migrate.preview.dry_run import (
     make_plan,
     plan_post_deploy,
 )
-from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step
 from syzygy.stages.ordering.split import get_key
-from syzygy.utils.output import format_names, report
+from syzygy.utils.output import report
 
 _WILL_REFUSE = '"migrate" will refuse to run it without --allow-long-locks.'
 _ACCEPTING = Diagnostic(
@@ -36,16 +31,14 @@ _ACCEPTING = Diagnostic(
 
 
 class LongLockGuard:
-    """Checks a command's steps for long locks and risky rebuilds.
+    """Checks a command's steps for long locks.
 
     A step may be checked more than once, but each combination of migration and table
-    only gets one warning about a lock, and the command only gets one about rebuilds.
+    only gets one warning.
     """
 
-    def __init__(self, database: Database) -> None:
-        self.database = database
+    def __init__(self) -> None:
         self._warned_of: set[tuple[MigrationKey | None, str]] = set()
-        self._has_warned_of_rebuilds = False
 
     def check_plan(self, planner: Planner) -> None:
         """Raise ``CommandError`` if any step needs a long lock that isn't allowed.
@@ -84,40 +77,7 @@ class LongLockGuard:
                 if not keys <= self._warned_of:
                     self._warned_of |= keys
                     warnings.append(_diagnose(lock, planned.step))
-        if not self._has_warned_of_rebuilds:
-            rebuilds = diagnose_risky_rebuilds(self.database, plan)
-            self._has_warned_of_rebuilds = bool(rebuilds)
-            warnings += rebuilds
         report(warnings)
-
-
-def diagnose_risky_rebuilds(
-    database: Database, plan: Sequence[PlannedStep]
-) -> list[Diagnostic]:
-    """Return one warning if the server may lose a row while it rebuilds large tables.
-
-    That's the server's bug, but Syzygy runs rebuilds under traffic, including some that
-    Django wouldn't. It isn't an error, since some vendors have fixed the bug without
-    changing the version.
-    """
-    tables = [
-        effect.table
-        for planned in plan
-        for effect in planned.effects
-        if effect.is_large and effect.is_rebuilt_online
-    ]
-    if not (tables and database.backend.features.loses_rows_in_rebuilds):
-        return []
-    headline = "This version of MySQL can silently lose a row when it rebuilds a table."
-    reason = (
-        f"The plan rebuilds {format_names(tables)} in place. If clients are writing, "
-        "the server may leave out a row that nobody has touched (MySQL bug 115608)."
-    )
-    advice = (
-        "Upgrade the server, or run this command while nothing is writing. The bug is "
-        "fixed in MySQL 8.0.41, 8.4.4, and 9.2.0."
-    )
-    return [Diagnostic(Level.WARNING, headline, reason=reason, advice=advice)]
 
 
 def diagnose_refused_locks(plan: Sequence[PlannedStep]) -> list[Diagnostic]:

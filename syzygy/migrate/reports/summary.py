@@ -26,7 +26,6 @@ from syzygy.diagnostics.layout import count_diagnostics
 from syzygy.migrate.execution.executor import Executor
 from syzygy.migrate.execution.long_locks import (
     diagnose_postponed_locks,
-    diagnose_risky_rebuilds,
     find_postponed_locks,
 )
 from syzygy.migrate.planning.planner import Planner
@@ -105,7 +104,7 @@ class Summary:
         self._report(warnings)
         try:
             with printing_to(self.stdout):
-                plan = make_plan(self.planner)
+                plan = make_plan(self.planner, is_printed=True)
         except IrreversibleError as error:
             # Like Django, --plan points out an irreversible operation but doesn't fail.
             errors = diagnose_error(error)
@@ -114,9 +113,7 @@ class Summary:
                 self._print_outcome()
             return
         self._preview = plan.preview
-        rebuilds = diagnose_risky_rebuilds(self.planner.database, plan.steps)
-        self._report(rebuilds)
-        self._print_plan(plan.steps, [*warnings, *rebuilds])
+        self._print_plan(plan.steps, warnings)
 
     def get_json_plan(self, diagnostics: list[Diagnostic]) -> dict[str, object]:
         """Return the same information as :meth:`print_preview`, for ``json.dumps()``.
@@ -126,9 +123,8 @@ class Summary:
         """
         diagnostics += self._find_first_warnings()
         with printing_to(OutputWrapper(StringIO())) as printed:
-            plan = make_plan(self.planner)
+            plan = make_plan(self.planner, is_printed=True)
         self._preview = plan.preview
-        diagnostics += diagnose_risky_rebuilds(self.planner.database, plan.steps)
         diagnostics += [*printed, *formats.diagnose_steps(plan.steps)]
         diagnostics += [*self._violating_rows, *self._postponed_warnings]
         return formats.as_json(plan.steps, self._destructive_by_postponed, diagnostics)

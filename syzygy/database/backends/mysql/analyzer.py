@@ -1,10 +1,19 @@
 """Work out what a statement locks on MySQL and MariaDB, and how much work it does."""
 
+from dataclasses import replace
+
 from syzygy.analysis.sql.locks import ROW_LOCKS, Blocks, Lock, Work
-from syzygy.analysis.table_changes import AlteredColumn
+from syzygy.analysis.table_changes import AlteredColumn, TableChange
 from syzygy.database.backends import errors
 from syzygy.database.backends.forecast import Forecast
-from syzygy.database.backends.mysql import online, predictions, probe, probe_fallback
+from syzygy.database.backends.mysql import (
+    detours,
+    online,
+    predictions,
+    probe,
+    probe_fallback,
+    rebuilds,
+)
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Access, LongLockCause, Statement
 
@@ -19,6 +28,16 @@ _POSSIBLE_COPY = LongLockCause(
     cause="the server may copy the table to run this SQL",
     remedy=predictions.ACCEPT_COPY,
     depends_on="the table's definition and the server",
+)
+_AVOIDED_REBUILD = LongLockCause(
+    cause=(
+        "this version of MySQL has to copy the table, because rebuilding it in place "
+        "can lose rows (bug 115608)"
+    ),
+    remedy=(
+        f"{rebuilds.UPGRADE} Those versions make this change without a copy.",
+        f"If you can't upgrade: {predictions.ACCEPT_COPY}",
+    ),
 )
 
 _ADDS_INDEX = r"^CREATE\b|\bUNIQUE\b|\bADD (INDEX|KEY|CONSTRAINT)\b"
@@ -44,6 +63,41 @@ def analyze(
     ``prober`` tests the statement on an empty copy of the table. If it's ``None``,
     estimate the result from the SQL instead.
     """
+    detour = prober and detours.predict(prober, statement, forecast)
+    if detour and detour.algorithm is Algorithm.INSTANT:
+        return Access(statement.table, METADATA_LOCK, assumption=detour.assumption)
+    if detour and not detour.is_never_online:
+        return Access(
+            statement.table, SHARED, Work.REWRITE, detour.assumption, _AVOIDED_REBUILD
+        )
+    access = _analyze(detour.statement if detour else statement, forecast, prober)
+    if access and prober and rebuilds.is_affected(prober.backend.connection):
+        return _advise_upgrade(access)
+    return access
+
+
+def _advise_upgrade(access: Access) -> Access:
+    """Correct any advice that would only avoid the copy on a server without the bug."""
+    lock_cause = access.lock_cause
+    if lock_cause is None or not lock_cause.needs_rebuild:
+        return access
+    upgrade = f"{rebuilds.UPGRADE} On this version, the following copies the table too."
+    remedy = upgrade, lock_cause.remedy
+    return replace(access, lock_cause=lock_cause._replace(remedy=remedy))
+
+
+def predict_without_server(change: TableChange) -> LongLockCause | None:
+    """Return why a change may copy its table, with advice that suits any server."""
+    lock_cause = predictions.predict_lock_cause(change)
+    if lock_cause is None or not lock_cause.needs_rebuild:
+        return lock_cause
+    caveat = "On MySQL, this only avoids a copy from 8.0.41, 8.4.4, and 9.2 onward."
+    return lock_cause._replace(remedy=(lock_cause.remedy, caveat))
+
+
+def _analyze(
+    statement: Statement, forecast: Forecast, prober: probe.Prober | None
+) -> Access | None:
     table = statement.table
     locking = statement.locking
     if statement.matches(r"^(ALTER (\w+ )?TABLE|CREATE (\w+ )?INDEX)\b"):
@@ -67,7 +121,7 @@ def _analyze_alter_table(
     try:
         result = prober.probe(statement, forecast)
     except errors.CannotProbe as error:
-        assumption = f"the statement can't be tested on an empty copy: {error}"
+        assumption = probe.describe_failure(error)
         if probe_fallback.runs_online(prober.backend, statement, forecast):
             work = _estimate_work_in_place(statement.sql)
             return Access(statement.table, ONLINE, work, assumption)

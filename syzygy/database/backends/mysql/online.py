@@ -16,19 +16,22 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.analysis.sql import text
 from syzygy.database.backends import errors
-from syzygy.database.backends.mysql import server
+from syzygy.database.backends.editor import EditorOptions
+from syzygy.database.backends.mysql import server, session
+from syzygy.database.backends.timeouts import get_lock_timeouts
 
 # Marks a statement that has to run with strict mode off. MySQLEditor uses this to add a
 # text column with DEFAULT '' without copying the table. Outside strict mode, MySQL 8
 # discards that default but still lets INSERTs omit the column. See
 # MySQLEditor._add_empty_text().
 NOT_STRICT = "/* without strict mode */"
-_STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
 
 # MySQLEditor appends this to a statement that adds an empty column with a foreign key,
 # so that it runs with foreign_key_checks = 0. Otherwise, the server would copy the
 # table to check the key, blocking writes in the meantime.
 UNCHECKED_KEY = "/* without foreign_key_checks: the column is empty */"
+
+ACCEPT_LOCK = "To accept the lock, rerun the command with --allow-long-locks."
 
 # The errors that the server raises when it rejects an algorithm.
 _REJECTIONS = {
@@ -60,7 +63,7 @@ DROPS_CONSTRAINT = (
 
 
 class Algorithm(Enum):
-    """The ways to alter a table without blocking writes, cheapest first.
+    """The ways to alter a table, cheapest first. Only the last one blocks writes.
 
     Each value is the tuple of clauses that requests the algorithm.
     """
@@ -68,6 +71,7 @@ class Algorithm(Enum):
     INSTANT = ("ALGORITHM=INSTANT",)
     INPLACE = ("ALGORITHM=INPLACE", "LOCK=NONE")
     ONLINE_COPY = ("ALGORITHM=COPY", "LOCK=NONE")  # MariaDB 11.2 and later.
+    COPY = ("ALGORITHM=COPY",)
 
     def add_to(self, sql: str) -> str:
         """Return ``sql`` with the clauses for this algorithm appended."""
@@ -148,12 +152,42 @@ def execute_online(
         try:
             execute(algorithm.add_to(sql))
         except DatabaseError as error:
-            if errors.get_code(error) not in _REJECTIONS:
+            if not is_rejection(error):
                 raise
             rejections[algorithm] = NotOnline(error)
         else:
             return algorithm
     return rejections[Algorithm.INPLACE]
+
+
+def is_rejection(error: DatabaseError) -> bool:
+    """Return whether the server declined to run a statement with its algorithm."""
+    return errors.get_code(error) in _REJECTIONS
+
+
+def is_guarded(
+    connection: BaseDatabaseWrapper, options: EditorOptions, sql: str
+) -> bool:
+    """Return whether a statement has to fail rather than take a long lock."""
+    timeouts = get_lock_timeouts(connection)
+    # There's no need to insist on running online after the user's SQL has run LOCK
+    # TABLES, since writes to the locked tables are blocked anyway.
+    if timeouts is not None and timeouts.own_transactions.has_locked_tables:
+        return False
+    return options.is_guarded(_find_table(sql))
+
+
+def describe_refusal(sql: str) -> str:
+    """Return a message saying that a statement on a guarded table wasn't run."""
+    table = _find_table(sql)
+    return (
+        f"This statement wasn't run because it would block writes to {table}, which is "
+        f"larger than MIGRATION_LONG_LOCK_LIMIT: {sql}"
+    )
+
+
+def _find_table(sql: str) -> str:
+    return text.unquote(text.find_table(sql, "mysql"))
 
 
 def _list_algorithms(connection: BaseDatabaseWrapper, sql: str) -> Iterator[Algorithm]:
@@ -175,32 +209,10 @@ def session_for(connection: BaseDatabaseWrapper, sql: str) -> Iterator[None]:
     """
     marker = find_marker(sql)
     if marker == UNCHECKED_KEY:
-        with _changing_variable(connection, "foreign_key_checks", lambda _: 0):
+        with session.changing(connection, "foreign_key_checks", lambda _: 0):
             yield
     elif marker == NOT_STRICT:
-        with _changing_variable(connection, "sql_mode", _remove_strict_modes):
+        with session.changing(connection, "sql_mode", session.make_lenient):
             yield
     else:
         yield
-
-
-def _remove_strict_modes(sql_mode: str) -> str:
-    modes = sql_mode.split(",")
-    lenient_modes = [mode for mode in modes if mode not in _STRICT_MODES]
-    return ",".join(lenient_modes)
-
-
-@contextmanager
-def _changing_variable(
-    connection: BaseDatabaseWrapper, name: str, change: Callable[[str], str | int]
-) -> Iterator[None]:
-    """Set a session variable to ``change(its value)`` until the end of the block."""
-    set_sql = f"SET SESSION {name} = %s"
-    with connection.cursor() as cursor:
-        cursor.execute(f"SELECT @@SESSION.{name}")
-        (original_value,) = cursor.fetchone()
-        cursor.execute(set_sql, [change(original_value)])
-    try:
-        yield
-    finally:
-        server.clean_up_session(connection, set_sql, [original_value])

@@ -94,8 +94,15 @@ def _find_lock_causes(change: TableChange) -> Iterator[LongLockCause]:
         yield from _judge_index_or_constraint(change)
 
 
-def _copy(purpose: str, remedy: Prose, depends_on: str = _VERSION) -> LongLockCause:
-    return LongLockCause(f"the server copies the table {purpose}", remedy, depends_on)
+def _copy(
+    purpose: str,
+    remedy: Prose,
+    depends_on: str = _VERSION,
+    *,
+    needs_rebuild: bool = False,
+) -> LongLockCause:
+    cause = f"the server copies the table {purpose}"
+    return LongLockCause(cause, remedy, depends_on, needs_rebuild)
 
 
 # New columns.
@@ -117,16 +124,21 @@ def _judge_new_column(change: NewColumn) -> Iterator[LongLockCause]:
             "second migration. Keep null=True, because Django re-adds the foreign key "
             "whenever the field is altered."
         )
-        yield _copy(f"to check the foreign key {name}", remedy)
+        purpose = f"to check the foreign key {name}"
+        yield _copy(purpose, remedy, needs_rebuild=field.unique)
     has_default_expression = _has_default_expression(field)
+    # The advice on defaults ends with disallowing NULL, if the field is required.
+    needs_rebuild = field.unique or (has_default_expression and not field.null)
     if has_check(field):
         remedy = _USE_VALIDATOR
         if has_default_expression:
             remedy = remedy, _advise_on_default(field)
-        yield _copy(f"to add the check that {name} isn't negative", remedy, _PRODUCT)
+        purpose = f"to add the check that {name} isn't negative"
+        yield _copy(purpose, remedy, _PRODUCT, needs_rebuild=needs_rebuild)
     if has_default_expression:
         purpose = f"to add {name} with an SQL expression as its default"
-        yield _copy(purpose, _advise_on_default(field), _PRODUCT)
+        remedy = _advise_on_default(field)
+        yield _copy(purpose, remedy, _PRODUCT, needs_rebuild=needs_rebuild)
     # Adding a unique column or a foreign key also adds an index, which rules out
     # ALGORITHM=INSTANT. If the table has an expression index, the hidden column behind
     # that index rules out INPLACE on MySQL too.
@@ -222,15 +234,23 @@ def _judge_new_type(change: AlteredColumn) -> Iterator[LongLockCause]:
     old_length = get_max_length(change.old)
     new_length = get_max_length(change.new)
     remedy = _advise_on_type(change)
+    # A conversion allows and disallows NULL in required columns, and drops the old one.
+    is_plain = all(
+        field.null and not (field.unique or getattr(field, "db_index", False))
+        for field in (change.old, change.new)
+    )
+    needs_rebuild = _can_convert(change) and not is_plain
     if old_length is None or new_length is None or new_length <= old_length:
-        yield _copy(f"to change the type of {name}", remedy)
+        yield _copy(
+            f"to change the type of {name}", remedy, needs_rebuild=needs_rebuild
+        )
         return
     if not all(
         can_grow_in_place(old_length * size, new_length * size)
         for size in _BYTES_PER_CHARACTER
     ):
         purpose = f"to let {name} hold more than {_MAX_SHORT_VARCHAR} bytes"
-        yield _copy(purpose, remedy, CHARACTER_SET)
+        yield _copy(purpose, remedy, CHARACTER_SET, needs_rebuild=needs_rebuild)
 
 
 def can_grow_in_place(old_bytes: int, new_bytes: int) -> bool:
@@ -239,24 +259,36 @@ def can_grow_in_place(old_bytes: int, new_bytes: int) -> bool:
     return old_bytes <= new_bytes and not crosses_limit
 
 
+def _can_compute(change: AlteredColumn) -> bool:
+    """Return whether ``ConvertFields`` could copy the values to a new column."""
+    # can_compute() rejects any db_default, so remove it first. While a plan is being
+    # built, it may just be a temporary default, which doesn't prevent a conversion.
+    fields = change.old, change.new
+    return can_compute(
+        *(with_options(field, db_default=NOT_PROVIDED) for field in fields)
+    )
+
+
+def _can_convert(change: AlteredColumn) -> bool:
+    """Return whether ``makemigrations`` could write a conversion for the change."""
+    if (
+        change.is_referenced
+        or _has_db_default(change.old)
+        or _has_db_default(change.new)
+    ):
+        return False
+    return _can_compute(change)
+
+
 def _advise_on_type(change: AlteredColumn) -> Prose:
     """Return advice on changing a column's type without copying the table.
 
     Where possible, that means converting the values to a new column. Otherwise, the
     advice is to accept the copy.
     """
-    old = change.old
-    new = change.new
-    # Check whether ConvertFields could copy the values to a new column. can_compute()
-    # rejects any db_default, so remove it first. While a plan is being built, it may
-    # just be a temporary default that Syzygy added, which doesn't prevent a conversion.
-    # A db_default that the model declares is handled below.
-    plain_fields = [
-        with_options(field, db_default=NOT_PROVIDED) for field in (old, new)
-    ]
-    if not can_compute(*plain_fields):
+    if not _can_compute(change):
         return _NO_ONLINE_WAY
-    if change.is_referenced or _has_db_default(old) or _has_db_default(new):
+    if not _can_convert(change):
         return (
             "makemigrations can't convert a field that has a db_default or is used by "
             f"an index, constraint or foreign key. {ACCEPT_COPY}"
@@ -267,7 +299,7 @@ def _advise_on_type(change: AlteredColumn) -> Prose:
         "in batches. During the rollout, every value has to fit in both columns.",
         "If the field hasn't been deployed yet, use the final type in its AddField.",
     )
-    if has_check(new):
+    if has_check(change.new):
         return f"{_USE_VALIDATOR} If the type still changes:", remedy
     return remedy
 

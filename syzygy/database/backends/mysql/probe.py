@@ -6,6 +6,7 @@ Everything runs on a separate connection, so it doesn't commit the caller's tran
 or leave session variables to restore.
 """
 
+import math
 import re
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -17,8 +18,9 @@ from syzygy.analysis.sql.text import NAME, parse
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import PROBE_TABLE, Backend
 from syzygy.database.backends.forecast import Forecast
-from syzygy.database.backends.mysql import online, privileges, server
+from syzygy.database.backends.mysql import online, privileges, rebuilds, server
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
+from syzygy.database.backends.mysql.session import make_strict
 from syzygy.database.backends.statements import Statement
 
 # The name of the empty copy that statements are tested on. It has to differ from
@@ -36,12 +38,17 @@ _FIND_READ_ONLY = """
     WHERE variable_name IN ('read_only', 'transaction_read_only', 'tx_read_only')
     AND value <> 'OFF'
 """
+_READ_ROW_VERSIONS = """
+    SELECT total_row_versions FROM information_schema.innodb_tables
+    WHERE name = concat(database(), '/', %s)
+"""
+_CHANGES_COLUMNS = r"^ALTER TABLE \S+ (ADD|DROP) (?!CHECK|CONSTRAINT|INDEX|KEY)"
 _CREATED_TABLE = re.compile(r"^CREATE TABLE (?:`[^`]+`|\S+) \(")
 # Matches a foreign key or check constraint in SHOW CREATE TABLE. These are left out
 # when copying a table, because their names must be unique across the database.
 _FOREIGN_KEY_OR_CHECK = re.compile(r",\n  CONSTRAINT .*?(?=,?\n)")
-_NEW_COLUMN_WITH_FOREIGN_KEY = re.compile(
-    r"(?P<column>ALTER TABLE \S+ ADD COLUMN .+), "
+_NEW_FOREIGN_KEY = re.compile(
+    r"(?P<start>ALTER TABLE \S+ (?P<column>ADD COLUMN .+, )?)"
     r"ADD CONSTRAINT (?P<name>\S+) FOREIGN KEY (?P<key>\S+) REFERENCES [^,]+"
 )
 _NAME_OF_CHECK = re.compile(rf"\bCONSTRAINT {NAME} (?=CHECK\b)", re.IGNORECASE)
@@ -53,12 +60,19 @@ class Result:
 
     ``is_rebuilt`` says whether the server rewrote the table, or is ``None`` if this
     user doesn't have the PROCESS privilege needed to find out. ``definition`` is the
-    copy's CREATE TABLE statement afterward.
+    copy's CREATE TABLE statement afterward. ``may_lose_rows`` is what
+    ``rebuilds.may_lose_rows()`` said about the statement just before it ran.
     """
 
     answer: Algorithm | NotOnline
     is_rebuilt: bool | None
     definition: str
+    may_lose_rows: bool
+
+
+def describe_failure(error: errors.CannotProbe) -> str:
+    """Return the plan's reason for assuming, rather than knowing, how SQL will run."""
+    return f"the statement can't be tested on an empty copy: {error}"
 
 
 def _can_try(sql: str) -> bool:
@@ -79,8 +93,8 @@ class Prober:
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
-        # Keyed by the copy's definition and the statement that was tested on it.
-        self._results: dict[tuple[str, str], Result] = {}
+        # Keyed by the copy's definition, the SQL, and whether it runs in strict mode.
+        self._results: dict[tuple[str, str, bool], Result] = {}
 
     def probe(self, statement: Statement, forecast: Forecast) -> Result:
         """Test a statement that alters a table, and return how the server runs it.
@@ -91,32 +105,70 @@ class Prober:
         """
         if not _can_try(statement.sql):
             raise errors.CannotProbe("it may affect more than the copy")
-        earlier_statements = _get_earlier_statements(statement.table, forecast)
-        current_name = forecast.get_current_name(statement.table)
-        quoted_name = self.backend.quote(current_name)
+        table = forecast.get_current_name(statement.table)
         try:
-            definition = _read_definition(self.backend, quoted_name)
-            for sql in earlier_statements:
-                result = self._try_once(definition, sql)
+            definition = self._get_first_definition(table, forecast)
+            instant_changes = self._count_instant_changes_left(table)
+            for planned in [
+                *_get_earlier_statements(statement.table, forecast),
+                statement,
+            ]:
+                result = self._try_once(definition, planned)
                 definition = result.definition
-            return self._try_once(definition, statement.sql)
+                if result.answer is Algorithm.INSTANT and planned.matches(
+                    _CHANGES_COLUMNS
+                ):
+                    instant_changes -= 1
+                if instant_changes < 0:
+                    result = replace(result, answer=Algorithm.INPLACE, is_rebuilt=True)
+                if result.may_lose_rows and result.answer is not Algorithm.INSTANT:
+                    instant_changes = self._get_instant_limit()
         except DatabaseError as error:
             if errors.is_cancellation(error):
                 raise
             reason = errors.get_reason(error).rstrip(".")
             raise errors.CannotProbe(reason) from error
+        return result
 
-    def _try_once(self, definition: str, sql: str) -> Result:
-        """Test ``sql`` on an empty table created by ``definition``, with caching."""
-        key = (definition, sql)
+    def _get_first_definition(self, table: str, forecast: Forecast) -> str:
+        """Return the SQL that creates a copy of a table without its planned changes."""
+        for planned in forecast.get_statements(table):
+            if planned.is_generated and _CREATED_TABLE.match(planned.sql):
+                sql = _CREATED_TABLE.sub(f"CREATE TABLE {COPY} (", planned.sql)
+                return f"{sql.removesuffix(')')}\n) ENGINE=InnoDB"
+        return _read_definition(self.backend, self.backend.quote(table))
+
+    def _get_instant_limit(self) -> int:
+        """Return how often a fresh table can gain or lose columns instantly."""
+        return 255 if server.get_version(self.backend.connection) >= (9, 1) else 64
+
+    def _count_instant_changes_left(self, table: str) -> float:
+        """Return how many more times a table can gain or lose columns instantly.
+
+        An empty copy can't show this. It only matters if the server would then have to
+        copy the table, so the result is infinite on other servers.
+        """
+        if not rebuilds.is_affected(self.backend.connection):
+            return math.inf
+        try:
+            with self.backend.optional():
+                used: int | None = self.backend.query_value(_READ_ROW_VERSIONS, table)
+        except errors.Declined:  # It needs the PROCESS privilege, and MySQL 8.0.29.
+            used = None
+        return self._get_instant_limit() - (used or 0)
+
+    def _try_once(self, definition: str, statement: Statement) -> Result:
+        """Test a statement on an empty table made by ``definition``, with caching."""
+        is_strict = statement.is_generated
+        key = (definition, statement.sql, is_strict)
         if key not in self._results:
-            with self._empty_copy(definition) as session:
-                sql_on_copy = _redirect(sql)
+            with self._empty_copy(definition, is_strict=is_strict) as session:
+                sql_on_copy = _redirect(statement.sql)
                 self._results[key] = _run(session, sql_on_copy)
         return self._results[key]
 
     @contextmanager
-    def _empty_copy(self, definition: str) -> Iterator[Backend]:
+    def _empty_copy(self, definition: str, *, is_strict: bool) -> Iterator[Backend]:
         """Create an empty copy of a table from ``definition``, and drop it afterward.
 
         The copy is created on a new connection. Yield that connection's backend.
@@ -134,8 +186,10 @@ class Prober:
         with closing(self.backend.server.copy_connection()) as connection:
             session = Backend(connection)
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
-            # A step may have changed the mode, which affects how a table is altered.
+            # Use the statement's mode, which affects how a table is altered.
             sql_mode = self.backend.query_value("SELECT @@sql_mode")
+            if is_strict:
+                sql_mode = make_strict(sql_mode)
             session.execute("SET SESSION sql_mode = %s", sql_mode)
             _leave_binary_log(session)
             _lock_copy(session)
@@ -149,8 +203,8 @@ class Prober:
                 session.execute(f"DROP TABLE {COPY}")
 
 
-def _get_earlier_statements(table: str, forecast: Forecast) -> list[str]:
-    """Return the SQL planned for a table so far, to replay on an empty copy of it.
+def _get_earlier_statements(table: str, forecast: Forecast) -> list[Statement]:
+    """Return the statements planned for a table so far, to replay on an empty copy.
 
     Statements that can't be run on a copy are left out.
     """
@@ -158,7 +212,7 @@ def _get_earlier_statements(table: str, forecast: Forecast) -> list[str]:
     planned = forecast.get_statements(current_name)
     if table != current_name:
         planned = planned + forecast.get_statements(table)
-    return [statement.sql for statement in planned if _can_try(statement.sql)]
+    return [statement for statement in planned if _can_try(statement.sql)]
 
 
 def _lock_copy(session: Backend) -> None:
@@ -193,16 +247,16 @@ def _read_definition(backend: Backend, quoted_table: str) -> str:
 
 
 def _replace_foreign_key(sql: str) -> str:
-    """Replace the foreign key in an ADD COLUMN with a plain index, for testing.
+    """Replace a new column's foreign key with a plain index, for testing.
 
     This is for a new column that's NULL in every row. Syzygy adds such a column with
     foreign_key_checks off, so the server doesn't check the existing rows, and adding
     the foreign key costs no more than adding the index.
     """
-    relation = _NEW_COLUMN_WITH_FOREIGN_KEY.fullmatch(sql)
-    if relation is None:
+    relation = _NEW_FOREIGN_KEY.fullmatch(sql)
+    if relation is None or (not relation["column"] and online.checks_foreign_key(sql)):
         return sql
-    return relation.expand(r"\g<column>, ADD INDEX \g<name> \g<key>")
+    return relation.expand(r"\g<start>ADD INDEX \g<name> \g<key>")
 
 
 def _redirect(sql: str) -> str:
@@ -219,6 +273,7 @@ def _redirect(sql: str) -> str:
 def _run(session: Backend, sql: str) -> Result:
     """Run a statement on the scratch table and return how the server ran it."""
     old_table_id = _read_table_id(session)
+    may_lose_rows = rebuilds.may_lose_rows(session, sql)
     try:
         answer = _alter(session, sql)
     except DatabaseError as error:
@@ -235,7 +290,7 @@ def _run(session: Backend, sql: str) -> Result:
     if old_table_id is not None:
         is_rebuilt = _read_table_id(session) != old_table_id
     definition = _read_definition(session, COPY)
-    return Result(answer, is_rebuilt, definition)
+    return Result(answer, is_rebuilt, definition, may_lose_rows)
 
 
 def _alter(session: Backend, sql: str) -> Algorithm | NotOnline:

@@ -17,6 +17,7 @@ from django.db import DatabaseError
 from django.db.migrations import Migration
 
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.sql.text import find_table
 from syzygy.database.backends import errors
 from syzygy.database.backends.editor import EditorOptions
 from syzygy.database.backends.statements import Statement
@@ -251,7 +252,10 @@ def complete(database: Database, point: ResumePoint) -> Steps:
     """
     sparing = [_spare_new_values(sql) for sql in point.progress.statements]
     point.progress = replace(point.progress, statements=sparing)
-    statements = [Statement(sql) for sql in point.progress.remaining]
+    statements = [
+        Statement(sql, placeholders={"table": find_table(sql, "mysql")})
+        for sql in point.progress.remaining
+    ]
     # The journal entry doesn't record whether long locks are allowed, so use the
     # allow_long_locks attribute in the migration's file.
     allow_long_locks = point.entry.owner in database.allow_long_locks_in

@@ -1,0 +1,93 @@
+"""Predict what ``rebuilds.py`` will do with a statement, for the plan."""
+
+from dataclasses import dataclass, replace
+
+from syzygy.analysis.sql.text import parse
+from syzygy.database.backends import errors
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.mysql import online, probe, probe_fallback, rebuilds
+from syzygy.database.backends.mysql.online import Algorithm
+from syzygy.database.backends.mysql.probe import Prober
+from syzygy.database.backends.statements import Statement
+
+
+@dataclass(frozen=True)
+class Detour:
+    """How a statement runs if it may not rebuild its table in place.
+
+    If the statement couldn't be tested on an empty copy, ``assumption`` says why.
+    """
+
+    # The statement without any ALGORITHM and LOCK clauses of its own.
+    statement: Statement
+    algorithm: Algorithm
+    # Whether a server without the bug would block writes too.
+    is_never_online: bool
+    assumption: str = ""
+
+    @property
+    def sql(self) -> str:
+        """The SQL that's sent."""
+        sql = self.statement.sql
+        return self.algorithm.add_to(sql) if online.takes_algorithm(sql) else sql
+
+
+def predict(prober: Prober, statement: Statement, forecast: Forecast) -> Detour | None:
+    """Return a single statement's detour, or ``None`` if it doesn't need one."""
+    backend = prober.backend
+    if not rebuilds.is_affected(backend.connection):
+        return None
+    if not statement.matches(r"^(ALTER TABLE|CREATE (\w+ )?INDEX|OPTIMIZE) [^;]*$"):
+        return None
+    if statement.accepts_rebuild and not online.takes_algorithm(statement.sql):
+        return None
+    plain = replace(statement, sql=rebuilds.remove_method(statement.sql))
+    try:
+        result = prober.probe(plain, forecast)
+    except errors.CannotProbe as error:
+        return _estimate(prober, plain, forecast, probe.describe_failure(error))
+    if not result.may_lose_rows:
+        return None
+    algorithm = Algorithm.COPY
+    if result.answer is Algorithm.INSTANT:
+        algorithm = Algorithm.INSTANT
+    is_online = isinstance(result.answer, Algorithm)
+    if online.checks_foreign_key(plain.sql):
+        is_online = False
+    return Detour(plain, algorithm, is_never_online=not is_online)
+
+
+def _estimate(
+    prober: Prober, statement: Statement, forecast: Forecast, assumption: str
+) -> Detour | None:
+    backend = prober.backend
+    if not rebuilds.may_lose_rows(backend, statement.sql):
+        return None
+    algorithm = Algorithm.COPY
+    table = forecast.get_current_name(statement.table)
+    if probe_fallback.is_instant(backend, statement.sql, table):
+        algorithm = Algorithm.INSTANT
+    is_online = statement.matches(r"^OPTIMIZE\b") or probe_fallback.runs_online(
+        backend, statement, forecast
+    )
+    return Detour(statement, algorithm, not is_online, assumption)
+
+
+def get_sql(prober: Prober, script: Statement, forecast: Forecast) -> str | None:
+    """Return the SQL that's sent for a script, or ``None`` if it needs no detour."""
+    if not rebuilds.is_affected(prober.backend.connection):
+        return None
+    statements = [script]
+    parsed_statements = parse(script.sql, "mysql")
+    if len(parsed_statements) > 1:
+        statements = [replace(script, sql=parsed.sql) for parsed in parsed_statements]
+        forecast = forecast.copy()
+    sent = []
+    has_detour = False
+    for statement in statements:
+        detour = predict(prober, statement, forecast)
+        sent.append(detour.sql if detour else statement.sql)
+        has_detour = has_detour or detour is not None
+        if statement is not script:
+            forecast.add(statement)
+    return "; ".join(sent) if has_detour else None

@@ -1,0 +1,58 @@
+"""Change a session variable, such as ``sql_mode``, for the duration of a block."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from syzygy.database.backends.base import Backend
+from syzygy.database.backends.mysql import server
+
+# TRADITIONAL stands for the modes in both sets. The server lists those too, so it can
+# simply be left out.
+_STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
+# In a strict mode, these make a copy of a table reject values that it already holds.
+_LEGACY_CHECKS = {
+    "ERROR_FOR_DIVISION_BY_ZERO",
+    "NO_ZERO_DATE",
+    "NO_ZERO_IN_DATE",
+    "TRADITIONAL",
+}
+
+
+@contextmanager
+def changing(
+    connection: BaseDatabaseWrapper, name: str, change: Callable[[str], str | int]
+) -> Iterator[None]:
+    """Set a session variable to ``change(its value)`` until the end of the block."""
+    backend = Backend(connection)
+    set_sql = f"SET SESSION {name} = %s"
+    original = backend.query_value(f"SELECT @@SESSION.{name}")
+    backend.execute(set_sql, change(original))
+    try:
+        yield
+    finally:
+        server.clean_up_session(connection, set_sql, [original])
+
+
+def make_strict(sql_mode: str) -> str:
+    """Return a mode that rejects a value rather than changing it to fit."""
+    if _STRICT_MODES.isdisjoint(sql_mode.split(",")):
+        # These checks have only given warnings so far, so rows may well fail them.
+        sql_mode = allow_legacy_values(sql_mode)
+    # Without NO_AUTO_VALUE_ON_ZERO, making a key AUTO_INCREMENT would renumber row 0.
+    return f"{sql_mode},STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO".lstrip(",")
+
+
+def make_lenient(sql_mode: str) -> str:
+    """Return a mode without the strict modes."""
+    return _remove(sql_mode, _STRICT_MODES)
+
+
+def allow_legacy_values(sql_mode: str) -> str:
+    """Return a mode that accepts zero dates, and generated columns that divide by 0."""
+    return _remove(sql_mode, _LEGACY_CHECKS)
+
+
+def _remove(sql_mode: str, modes: set[str]) -> str:
+    return ",".join(mode for mode in sql_mode.split(",") if mode not in modes)
