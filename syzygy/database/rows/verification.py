@@ -16,6 +16,7 @@ from django.db.models import ExpressionWrapper, Field
 from syzygy.database.backends import get_backend
 from syzygy.database.rows.fields import Rows, get_key_columns
 from syzygy.diagnostics import make_error
+from syzygy.utils.redaction import format_key
 
 _FIND_UNVERIFIED_ROW = (
     "SELECT {key_columns} FROM {table} WHERE ({condition}) IS NOT TRUE LIMIT 1"
@@ -112,11 +113,3 @@ def find_unverified_row(
     if not rows:
         return None
     return format_key(tuple(rows[0]))
-
-
-def format_key(key: object) -> str:
-    """Format a primary key for display. Pass a composite key as a tuple."""
-    if not isinstance(key, tuple):
-        return str(key)
-    values = ", ".join(str(value) for value in key)
-    return f"({values})" if len(key) > 1 else values

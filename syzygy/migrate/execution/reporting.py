@@ -35,6 +35,7 @@ from syzygy.stages.ordering.split import get_graph_key, get_key
 from syzygy.stages.recipes import CHOOSE_RECIPE
 from syzygy.utils import output
 from syzygy.utils.provenance import is_djangos
+from syzygy.utils.redaction import get_message
 
 T = TypeVar("T")
 
@@ -49,8 +50,10 @@ _READS_OR_CONTROLS = re.compile(
     r"|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b",
     re.IGNORECASE,
 )
+# Writes to Django's and Syzygy's own tables. That includes the temporary table in which
+# a conversion is tried, whose INSERTs contain each batch's primary keys.
 _RECORDS = re.compile(
-    r"(INSERT INTO|UPDATE|DELETE FROM|LOCK TABLE) (\S+\.)?.(django_migrations|syzygy_)"
+    r"(INSERT INTO|UPDATE|DELETE FROM|LOCK TABLE) (\S+\.)?.?(django_migrations|syzygy_)"
 )
 # The maximum number of statements in one batch of a backfill.
 _STATEMENTS_PER_BATCH = 3
@@ -232,7 +235,7 @@ class Reporter:
                 "failed after" if failure else "took",
                 duration,
                 log.as_text(),
-                extra=arguments | result,
+                extra=arguments | result | {"error": _without_values(failure)},
             )
             signals.post_step.send_robust(self.sender, **arguments, **result)
 
@@ -351,7 +354,8 @@ class Reporter:
             ):
                 yield join_prose(counted.paragraph)
         except Exception as error:  # noqa: BLE001 - the step's error matters more
-            yield f"Couldn't identify the rows: {type(error).__name__}: {error}"
+            reason = f"{type(error).__name__}: {get_message(error)}"
+            yield f"Couldn't identify the rows: {reason}"
 
 
 class _StatementLog:
@@ -385,6 +389,15 @@ class _StatementLog:
         if self._omitted_count:
             text += f"\n-- Changes to rows that aren't shown: {self._omitted_count:,}"
         return text
+
+
+def _without_values(error: BaseException | None) -> BaseException | None:
+    """Return a step's error for a log record, whose formatter may print all of it."""
+    # Only copy Django's own classes, since a subclass may need other arguments.
+    if error is None or type(error).__module__ != Error.__module__:
+        return error
+    message = get_message(error)
+    return error if message in error.args else type(error)(message)
 
 
 def _advise_on_withdrawn(migration: Migration, withdrawn: set[MigrationKey]) -> str:

@@ -174,8 +174,8 @@ class Builder:
         except IntegrityError as error:
             # The server's message uses the temporary name. Show the real one instead.
             name = _strip_quotes(build.name)
-            message = str(error).replace(build.temporary_name, name)
-            raise IntegrityError(message) from error
+            error.args = (str(error).replace(build.temporary_name, name),)
+            raise
 
     def _wait_for_earlier_build(self, build: Build) -> None:
         """Wait until the server is no longer building this index for an earlier run.

@@ -26,6 +26,7 @@ from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import JournalUpdate, Steps
 from syzygy.migrate.transitional.translation import find_element
 from syzygy.utils.output import format_database_options, say
+from syzygy.utils.redaction import get_message
 
 # How long the cleanup after a failure keeps trying to get a lock. The original error
 # isn't reported until the cleanup is over.
@@ -131,7 +132,8 @@ class PrebuiltObjects:
         except (CommandError, Error) as failure:
             error.add_note(
                 "This migration's temporary objects couldn't be dropped "
-                f"({failure}). They may reject writes until you run the command again."
+                f"({get_message(failure)}). They may reject writes until you run the "
+                "command again."
             )
 
     def _may_stay(self, entry: Entry) -> bool:

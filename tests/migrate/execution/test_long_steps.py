@@ -176,6 +176,7 @@ def test_stalled_index_names_the_process_and_outlasts_the_timeouts(
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         cursor.execute("SELECT pg_backend_pid()")
         [process_id] = cursor.fetchone()
+        cursor.execute("SELECT md5('hunter2')")
 
         def end_report() -> None:
             try:
@@ -190,6 +191,8 @@ def test_stalled_index_names_the_process_and_outlasts_the_timeouts(
         thread.join()
 
     assert stdout.getvalue().count(f"Process {process_id} has had it open") == 1
+    assert " seconds: SELECT md5(?)" in stdout.getvalue()
+    assert "hunter2" not in stdout.getvalue()
     assert "shop_book: waiting for old snapshots, " in stdout.getvalue()
     # The build was never started again.
     assert "Waiting for a lock" not in stdout.getvalue()

@@ -17,6 +17,7 @@ from syzygy.analysis.sql import text
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import Backend, Blocker
 from syzygy.database.backends.mysql import online, server
+from syzygy.utils.redaction import describe_query
 
 # Convert the query text to ASCII, since it may contain binary values that the driver
 # can't decode.
@@ -200,8 +201,8 @@ def _query_if_permitted(backend: Backend, sql: str, *params: object) -> list[Any
 
 def _describe_holder(locks: set[_Activity]) -> str:
     oldest = max(locks, key=lambda lock: lock.seconds)
-    query = oldest.query or "(idle)"
-    return f"Process {oldest.process} holds a lock on {oldest.place}: {query[:60]}"
+    query = describe_query(oldest.query or "(idle)", "mysql")
+    return f"Process {oldest.process} holds a lock on {oldest.place}: {query}"
 
 
 def _describe_candidates(transactions: list[_Activity]) -> str:

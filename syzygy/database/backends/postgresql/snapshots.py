@@ -13,6 +13,7 @@ import time
 from syzygy.database.backends import errors, timeouts
 from syzygy.database.backends.base import Backend
 from syzygy.utils.output import say, say_once
+from syzygy.utils.redaction import describe_query
 
 _POLL_SECONDS = 0.1
 # There are nearly always short transactions to wait for, so only report longer waits.
@@ -27,9 +28,8 @@ _FIND_SNAPSHOTS = """
         'Process ', pid, ' running as ', usename,
         ' (' || nullif(application_name, '') || ')',
         ' has had a transaction open',
-        ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
-        ': ' || left(query, 60)
-    )
+        ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds'
+    ), coalesce(query, '')
     FROM pg_stat_activity JOIN pg_locks USING (pid)
     WHERE datname = current_database() AND pid <> pg_backend_pid()
         AND backend_xmin IS NOT NULL AND usename IS NOT NULL
@@ -81,4 +81,7 @@ def wait_for_older_transactions(backend: Backend, table: str) -> None:
 def _find_snapshots(backend: Backend) -> dict[str, str]:
     """Return a description of each transaction with a snapshot, keyed by virtual ID."""
     rows = backend.query_rows(_FIND_SNAPSHOTS)
-    return {key: " ".join(description.split()) for key, description in rows}
+    return {
+        key: f"{description}: {describe_query(query, 'postgresql')}"
+        for key, description, query in rows
+    }

@@ -9,17 +9,17 @@ from django.db import DatabaseError, transaction
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import Backend, Blocker, Locks
 from syzygy.database.backends.postgresql import advisory_locks, analyzer
+from syzygy.utils.redaction import describe_query
 
 # Find the oldest transaction that holds a lock on any table named in a statement.
-# Return a description of the transaction, and the table. If the current role isn't
-# allowed to see the transaction's details, the description has no age and shows
-# "<insufficient privilege>" in place of the query.
+# Return a description of the transaction, its query, and the table. If the current role
+# isn't allowed to see the transaction's details, the description has no age and the
+# query is "<insufficient privilege>".
 _FIND_BLOCKER = """
     SELECT concat(
         'Process ', pid, ' has been using ', relation::regclass,
-        ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
-        ': ', left(query, 60)
-    ), relation::regclass
+        ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds'
+    ), coalesce(query, ''), relation::regclass
     FROM pg_locks
     JOIN pg_stat_activity USING (pid)
     JOIN pg_class c ON c.oid = relation
@@ -162,8 +162,8 @@ class PostgreSQLLocks(Locks):
             rows = self.backend.query_rows(_FIND_BLOCKER, names)
         if not rows:
             return None
-        description, table = rows[0]
-        return Blocker(description, table)
+        description, query, table = rows[0]
+        return Blocker(f"{description}: {describe_query(query, 'postgresql')}", table)
 
     def cancel_autovacuum(self, table: str) -> None:
         # Autovacuum gives up its lock once another session has waited a second for it,
