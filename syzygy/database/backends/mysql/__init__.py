@@ -12,4 +12,5 @@ predicts what ``rebuilds.py`` will do.
 
 ``digests.py`` reads query statistics, ``privileges.py`` reads grants, ``blockers.py``
 finds out who holds a lock, and ``binlog.py`` measures replica lag.
+``migration_lock.py`` lets one command migrate at a time.
 """
