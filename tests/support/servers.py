@@ -54,7 +54,7 @@ MYSQL_OPTIONS = [
 # Keep the account out of the binary log, because a replica already has it.
 MYSQL_ACCOUNT = f"""\
 SET sql_log_bin = 0;
-CREATE USER {USER} IDENTIFIED BY '{PASSWORD}';
+CREATE USER IF NOT EXISTS {USER} IDENTIFIED BY '{PASSWORD}';
 GRANT ALL ON *.* TO {USER} WITH GRANT OPTION;
 """
 
@@ -342,6 +342,53 @@ def replicated_servers(kind: str) -> Iterator[Replication]:
             replication.execute(replica, f"CHANGE REPLICATION SOURCE TO {clauses}")
         replication.execute(replica, "START REPLICA")
         yield replication
+
+
+# Galera
+
+GALERA_LIBRARY = Path("/usr/lib/galera/libgalera_smm.so")
+
+
+@contextmanager
+def galera_cluster() -> Iterator[tuple[int, int]]:
+    """Run a Galera cluster with two MariaDB nodes, and yield their ports."""
+    if not GALERA_LIBRARY.exists():
+        raise ServerUnavailable(f"{GALERA_LIBRARY} was not found. Install galera-4.")
+    group_port = free_port()
+    with (
+        galera_node(group_port, join="") as first,
+        galera_node(free_port(), join=f"{HOST}:{group_port}") as second,
+    ):
+        yield first, second
+
+
+def galera_node(group_port: int, join: str) -> AbstractContextManager[int]:
+    """Return a context manager that runs a node and yields its port for clients.
+
+    The node talks to the others on ``group_port``. ``join`` is the address of one of
+    them, or empty to start a new cluster.
+    """
+    provider_options = [
+        f"gmcast.listen_addr=tcp://{HOST}:{group_port}",
+        f"ist.recv_addr={HOST}:{free_port()}",
+        "gcache.size=16M",
+        # Let a node fall behind without holding up the other one.
+        "gcs.fc_limit=10000",
+    ]
+    return mariadb_server(
+        [
+            "--binlog-format=ROW",
+            "--innodb-autoinc-lock-mode=2",
+            "--wsrep-on=ON",
+            f"--wsrep-provider={GALERA_LIBRARY}",
+            f"--wsrep-provider-options={';'.join(provider_options)}",
+            f"--wsrep-cluster-address=gcomm://{join}",
+            # Nothing requires the nodes to have different names or addresses.
+            "--wsrep-node-name=db",
+            f"--wsrep-node-address={HOST}",
+            f"--wsrep-sst-receive-address={HOST}:{free_port()}",
+        ]
+    )
 
 
 # Programs
