@@ -146,6 +146,8 @@ class DeploymentRecorder:
         # may not have the files for migrations that come after the command's target.
         unfinished = self.journal.get_open_migrations()
         pending = unfinished.difference(self.loader.applied_migrations)
+        # Another service's postponed migrations are still going to run.
+        pending = {key for key in pending if not self.loader.is_foreign(key)}
         self.tracker.withdraw(set(filter(self.planner.selection.withdraws, pending)))
 
     def _end_post_deploy(self, planner: PostDeployPlanner) -> None:

@@ -340,13 +340,19 @@ def _advise_on_leftovers(report: StatusReport, history: History) -> str:
             'unapply its migrations; see "Withdrawing a release" in the documentation.'
         )
     app_labels = {app_label for app_label, _ in owners - unknown}
+    if all(map(history.loader.is_foreign, owners - unknown)):
+        return (
+            "There's nothing to run from this code, which doesn't migrate "
+            f"{format_names(sorted(app_labels))}. For advice on the temporary changes, "
+            "run --status from code that does."
+        )
     targets = [
         [app_label, _find_last_applied(history, app_label)]
         for app_label in sorted(app_labels & history.loader.migrated_apps)
     ]
-    # Fall back on placeholders. The migration's app may have been removed, or the
-    # leftover may be something built ahead of time, such as an index, that doesn't
-    # belong to any migration.
+    # Fall back on placeholders. The app may have no migrations left, or the leftover
+    # may be something built ahead of time, such as an index, that doesn't belong to any
+    # migration.
     targets = targets or [["APP", "LAST_APPLIED_MIGRATION"]]
     command = _join_commands(targets, format_database_options(report.alias))
     # The advice says "from this same code" because the command targets the last applied

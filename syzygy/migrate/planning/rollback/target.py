@@ -193,6 +193,8 @@ def _ends(loader: Loader, record: DeploymentRecord, kept: set[MigrationKey]) -> 
         return False
     if not loader.get_known().isdisjoint(record.migrations):
         return True
+    if all(map(loader.is_foreign, record.migrations)):
+        return False  # This may be another service's deployment.
     # The command is running from code that has none of the deployment's migrations,
     # such as the old release. It can't unapply those migrations, but it can clean up
     # their temporary changes using the journal, so let it close an open deployment.
