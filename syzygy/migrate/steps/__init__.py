@@ -11,6 +11,8 @@ Start with ``step.py``. The other modules are:
 - ``collecting.py``: generates a migration's SQL without running it.
 - ``running.py``: runs the migration. A preview uses ``drafting.py`` instead.
 - ``resume/``: resumes interrupted steps on MySQL.
-- ``gaps.py``: keeps duplicates out while MySQL replaces a constraint.
+- ``unique_swaps.py`` and ``gaps.py``: keep bad rows out while MySQL replaces a
+  constraint.
+- ``strict_mode.py``: keeps MySQL from changing values that don't fit.
 - ``project_code.py``: finds Python code that a step must not run twice.
 """

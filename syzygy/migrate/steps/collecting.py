@@ -60,7 +60,10 @@ class Collector:
         self.forecast = database.forecast.copy()
         self.result = CollectedSQL(caveats=self.forecast.caveats)
         self.options = replace(
-            options, collected=self.result.statements, forecast=self.forecast
+            options,
+            collected=self.result.statements,
+            forecast=self.forecast,
+            index_swaps=options.index_swaps.copy(),
         )
 
     def collect(

@@ -403,7 +403,6 @@ def test_deployment_leaves_the_same_tables_as_django(books: Books) -> None:
     books.assert_same_as_django()
 
 
-@pytest.mark.xfail(reason="Catalog.is_empty() doesn't ask is_own_table() yet.")
 def test_new_database_counts_as_empty_under_the_lock(first: Node) -> None:
     with migration_lock(connection, print):
         assert len(first.find_claims()) == 1

@@ -9,9 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from django.db import connection
 
-from syzygy.database.backends import get_backend
 from tests.settings import VENDOR
 from tests.support import ROOT
 from tests.support.plugin import require_module
@@ -37,12 +35,8 @@ def run_under_load(arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.usefixtures("database")
 def test_no_write_is_lost_while_commands_are_disrupted() -> None:
     """Clients write during two deployments, and a lost write would fail the command."""
-    if get_backend(connection).features.loses_rows_in_rebuilds:
-        pytest.skip("This MySQL loses rows by itself (bug 115608), so CI uses 9.6.")
-
     process = run_under_load(
         "--seeds 0 --rollouts 2 --backfill --disruption-rate 0.03 "
         "--changes add-unique-field,widen,convert,backfill,not-null,check,remove-field"

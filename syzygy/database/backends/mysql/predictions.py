@@ -29,7 +29,7 @@ from syzygy.analysis.column_types import (
     has_same_type,
 )
 from syzygy.analysis.field_copies import with_options
-from syzygy.analysis.fields import get_collation, has_constraint
+from syzygy.analysis.fields import get_collation, has_constraint, has_db_index
 from syzygy.analysis.table_changes import (
     AlteredColumn,
     CheckedJoinTable,
@@ -236,7 +236,7 @@ def _judge_new_type(change: AlteredColumn) -> Iterator[LongLockCause]:
     remedy = _advise_on_type(change)
     # A conversion allows and disallows NULL in required columns, and drops the old one.
     is_plain = all(
-        field.null and not (field.unique or getattr(field, "db_index", False))
+        field.null and not (field.unique or has_db_index(field))
         for field in (change.old, change.new)
     )
     needs_rebuild = _can_convert(change) and not is_plain

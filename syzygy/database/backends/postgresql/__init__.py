@@ -6,6 +6,7 @@ On a large table, Syzygy "prebuilds" indexes and constraints: it builds them onl
 before their migration runs. ``online.py`` generates the SQL, and ``partitions.py``
 adapts it to partitioned tables. Column type changes are handled by
 ``shadow_columns.py``, with help from ``allowlist.py`` and ``snapshots.py``.
+``corrupt_indexes.py`` rules out online builds on versions that get them wrong.
 
 ``analyzer.py`` works out what a statement locks, using ``probe.py`` to test it on an
 empty copy of the table, or ``probe_fallback.py`` if that isn't possible.

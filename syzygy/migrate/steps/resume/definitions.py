@@ -121,13 +121,14 @@ def explains(sql: str, before: list[str], after: dict[str, list[str]]) -> bool:
     if sql.startswith("DROP TABLE"):
         return not after[table]
     old, new = set(before), set(after[table])
-    for action in _list_actions(sql):
-        created, dropped = _find_objects(action)
-        had, has = _list_objects(before), _list_objects(after[table])
-        if created and (created in had or created not in has):
-            return False
-        if dropped and dropped in has:
-            return False
+    actions = _list_actions(sql)
+    created = {_find_objects(action)[0] for action in actions} - {None}
+    dropped = {_find_objects(action)[1] for action in actions} - {None}
+    had, has = _list_objects(before), _list_objects(after[table])
+    # An index is both dropped and created if its replacement has the same name.
+    if not created <= has or (created - dropped) & had or (dropped - created) & has:
+        return False
+    for action in actions:
         old, new = _remove_effect(action, old, new)
     return old == new
 

@@ -1,0 +1,204 @@
+"""Decide where MySQL can replace a unique constraint in a single statement.
+
+MySQL and MariaDB commit each statement, so dropping one constraint and then adding
+another leaves a gap. One ``ALTER TABLE`` can do both, but it has to take the place of
+either the removal or the addition, and the operations in between mustn't mind.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+
+from django.db.migrations import operations as ops
+from django.db.models import BaseConstraint, BinaryField, JSONField, TextField
+
+from syzygy.analysis.constraints import Constraint
+from syzygy.analysis.operation_info import OperationInfo, analyze, analyze_migration
+from syzygy.stages.ordering.replaced_constraints import ConstraintChange, Replacement
+from syzygy.utils import provenance
+
+# The operations for which Django itself drops or adds a unique index.
+CONSTRAINT_OPERATIONS = (
+    ops.AddConstraint,
+    ops.AlterField,
+    ops.AlterUniqueTogether,
+    ops.RemoveConstraint,
+)
+
+
+@dataclass(frozen=True)
+class UniqueSwap:
+    """Replacements of a table's unique constraints that overlap in one migration."""
+
+    replacements: list[Replacement]
+
+    @cached_property
+    def old(self) -> list[Constraint]:
+        """The constraints that applying the migration removes."""
+        return [replacement.old for replacement in self.replacements]
+
+    @cached_property
+    def new(self) -> list[Constraint]:
+        """The constraints that applying the migration adds."""
+        return [replacement.new for replacement in self.replacements]
+
+    @property
+    def end(self) -> int:
+        """The position of the last addition."""
+        return max(replacement.addition.position for replacement in self.replacements)
+
+    @property
+    def is_possible(self) -> bool:
+        """Whether the swap can be made at all, in either direction."""
+        return self.can_keep_old or self.can_have_new_early
+
+    @property
+    def can_keep_old(self) -> bool:
+        """Whether the old constraints can exist at the position of the addition."""
+        return self._is_plain and not self._disturbs(self.old, self.new)
+
+    @property
+    def can_have_new_early(self) -> bool:
+        """Whether the new constraints can exist at the position of the removal."""
+        if not self._is_plain or self._disturbs(self.new, self.old):
+            return False
+        # A field that only the new constraint covers may only now become indexable.
+        altered = {
+            info.operation.name
+            for info in self._operations_on_model
+            if isinstance(info.operation, ops.AlterField)
+        }
+        return altered.isdisjoint(_get_fields(self.new) - _get_fields(self.old))
+
+    @cached_property
+    def _changes(self) -> list[ConstraintChange]:
+        return [
+            change
+            for replacement in self.replacements
+            for change in (replacement.removal, replacement.addition)
+        ]
+
+    @cached_property
+    def _operations(self) -> list[OperationInfo]:
+        """The operations that run from the first removal to the last addition."""
+        migration = self._changes[0].migration
+        start = min(change.position for change in self._changes)
+        infos = analyze(migration.operations[start : self.end + 1], migration.app_label)
+        return [nested for info in infos for nested in info.running_operations]
+
+    @property
+    def _operations_on_model(self) -> Iterator[OperationInfo]:
+        model = self.old[0].model
+        for info in self._operations:
+            # A Backfill doesn't have ``info.model``, because it doesn't change a model.
+            name = getattr(info.operation, "model_name", "").lower()
+            if model in {info.model, (info.app_label, name)}:
+                yield info
+
+    @cached_property
+    def _is_plain(self) -> bool:
+        """Whether Django writes all the SQL, and none of the project's code runs."""
+        if any(map(_runs_own_code, self._operations)):
+            return False
+        return all(map(_can_be_combined, self._changes))
+
+    def _disturbs(
+        self, constraints: list[Constraint], others: list[Constraint]
+    ) -> bool:
+        """Return whether an operation only works while the table lacks ``constraints``.
+
+        ``others`` are the constraints that they're swapped with.
+        """
+        fields = _get_fields(constraints)
+        names = {item.name for item in constraints} - {item.name for item in others}
+        members = [
+            change.migration.operations[change.position] for change in self._changes
+        ]
+        for info in self._operations_on_model:
+            operation = info.operation
+            if _get_index_name(operation) in names and operation not in members:
+                return True
+            if fields & _find_changed_fields(info):
+                return True
+        return False
+
+
+def find_swaps(replacements: Iterable[Replacement]) -> list[UniqueSwap]:
+    """Group the replacements that drop a unique constraint first, within one file."""
+    gaps = [
+        replacement
+        for replacement in replacements
+        if replacement.is_in_one_file
+        and not (replacement.adds_first or replacement.old.is_check)
+    ]
+    swaps: list[UniqueSwap] = []
+    latest: dict[tuple[str, str], list[Replacement]] = {}
+    for gap in sorted(gaps, key=lambda gap: gap.removal.position):
+        key = str(gap.removal.migration), gap.old.table
+        group = latest.get(key)
+        if group and gap.removal.position <= UniqueSwap(group).end:
+            group.append(gap)
+        else:
+            latest[key] = [gap]
+            swaps.append(UniqueSwap(latest[key]))
+    return swaps
+
+
+def _get_fields(constraints: list[Constraint]) -> set[str]:
+    return {name for constraint in constraints for name in constraint.columns}
+
+
+def _can_be_combined(change: ConstraintChange) -> bool:
+    if type(change.migration.operations[change.position]) not in CONSTRAINT_OPERATIONS:
+        return False
+    declaration = change.constraint.declaration
+    if not isinstance(declaration, BaseConstraint):
+        return True
+    # Statements are told apart by name, so it may only be removed and added once each.
+    uses = [
+        type(info.operation)
+        for info in analyze_migration(change.migration)
+        if info.model == change.constraint.model
+        and _get_index_name(info.operation) == declaration.name
+    ]
+    is_unambiguous = len(set(uses)) == len(uses)
+    return is_unambiguous and provenance.are_djangos(
+        declaration, "create_sql", "remove_sql"
+    )
+
+
+def _runs_own_code(info: OperationInfo) -> bool:
+    """Return whether an operation runs code that may need a constraint to be gone."""
+    operation = info.operation
+    if info.is_custom or info.sql or info.reverse_sql:
+        return True
+    if not isinstance(operation, ops.RunPython):
+        return False
+    # Django adds a RunPython to rename a content type, and Syzygy to fill a new column.
+    functions = filter(None, [operation.code, operation.reverse_code])
+    packages = {provenance.get_package(function) for function in functions}
+    return not packages <= provenance.KNOWN_PACKAGES
+
+
+def _get_index_name(operation: object) -> str | None:
+    """Return the name of the index or constraint that an operation adds or removes."""
+    match operation:
+        case ops.AddIndex(index=named) | ops.AddConstraint(constraint=named):
+            return str(named.name)
+        case ops.RemoveIndex(name=name) | ops.RemoveConstraint(name=name):
+            return str(name)
+    return None
+
+
+def _find_changed_fields(info: OperationInfo) -> set[str]:
+    """Return the fields that an operation adds, removes, fills, or stops indexing."""
+    operation = info.operation
+    if info.conversion:
+        return {*info.conversion.forwards, *info.conversion.backwards}
+    if isinstance(operation, ops.AlterField):
+        # MySQL can't index these types.
+        is_large = isinstance(operation.field, BinaryField | JSONField | TextField)
+        return {operation.name} if is_large else set()
+    if isinstance(operation, ops.AddField | ops.RemoveField | ops.RunPython):
+        return {getattr(operation, "name", "")}  # A Backfill is a RunPython.
+    return set()
