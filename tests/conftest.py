@@ -93,3 +93,11 @@ def clusters(project: Project, database: None) -> Iterator[Clusters]:
     clusters = Clusters(project)
     yield clusters
     clusters.close()
+
+
+@pytest.fixture
+def fixed_mysql(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat MySQL as a version that can safely rebuild a table in place."""
+    monkeypatch.setattr(
+        "syzygy.database.backends.mysql.rebuilds._AFFECTED_VERSIONS", []
+    )

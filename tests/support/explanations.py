@@ -98,6 +98,7 @@ def read_examples(code: str) -> dict[str, list[str]]:
 NEED_MORE_THAN_A_FILE = {
     "edited-migration",
     "lossy-conversion",
+    "unsafe-rebuild",
     "missed-rows",
     "missing-migration",
     "third-party",

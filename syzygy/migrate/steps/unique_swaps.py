@@ -51,6 +51,7 @@ class SwapPlanner:
         self.swaps = IndexSwaps()
         # The gaps that the swaps have closed.
         self.closed: list[Replacement] = []
+        self._overdue: list[IndexChange] = []
 
     def steps(self, gaps: Sequence[Replacement]) -> Steps:
         """Fill in ``swaps``, and yield steps for the removals that no swap will make.
@@ -58,11 +59,11 @@ class SwapPlanner:
         There only are such removals if the addition of an interrupted migration has
         since been deleted from its file.
         """
-        overdue = list(self._find_overdue_removals())
+        self._overdue = list(self._find_overdue_removals())
         for swap in find_swaps(gaps):
             if swap.is_possible:
-                self._plan(swap, overdue)
-        for change in overdue:
+                self._plan(swap)
+        for change in self._overdue:
             if change not in self.swaps.carriers:
                 table, name = map(self.database.backend.unquote, change[:2])
                 sql = f"ALTER TABLE {change.table} {change.action}"
@@ -71,27 +72,27 @@ class SwapPlanner:
                     description, [sql], self.adapted.owner, table
                 )
 
-    def _plan(self, swap: UniqueSwap, overdue: list[IndexChange]) -> None:
+    def _plan(self, swap: UniqueSwap) -> None:
         dropped, added = swap.old, swap.new
         can_wait = swap.can_keep_old
         if self.adapted.is_backward:
             dropped, added = added, dropped
             can_wait = swap.can_have_new_early
-        droppable = {change for item in dropped for change in self._get_removals(item)}
-        changes = [*overdue, *self._changes]
-        removals = [change for change in changes if change in droppable]
         additions = [
             change
             for change in self._changes
             if any(self._adds(change, constraint) for constraint in added)
         ]
         if not can_wait:
-            additions = list(self._skip_early_additions(additions, removals))
+            additions = list(self._skip_early_additions(additions))
+        droppable = {change for item in dropped for change in self._get_removals(item)}
+        changes = [*self._overdue, *self._changes]
+        removals = [change for change in changes if change in droppable]
         if not (removals and additions):
             return
         if can_wait:
             self._carry(removals, additions, order=changes)
-            self.swaps.displaced.update(set(removals).intersection(overdue))
+            self.swaps.displaced.update(set(removals).intersection(self._overdue))
         elif self._renames_column():
             return  # The addition may use a name that its column doesn't have yet.
         else:
@@ -115,14 +116,16 @@ class SwapPlanner:
                 self.swaps.carriers[change] = (namesakes or later)[-1]
 
     def _skip_early_additions(
-        self, additions: list[IndexChange], removals: list[IndexChange]
+        self, additions: list[IndexChange]
     ) -> Iterator[IndexChange]:
         """Yield the additions, except those that an interrupted command has made."""
         is_resumed = self.remaining is not self.adapted.migration
         for change in additions:
-            is_replaced = any(removal.name == change.name for removal in removals)
-            if is_resumed and not is_replaced and self._exists(change):
+            namesake = IndexChange(change.table, change.name)
+            if is_resumed and namesake not in self._changes and self._exists(change):
                 self.swaps.displaced.add(change)
+                # If the old index had the same name, this isn't that index any more.
+                self._overdue = [item for item in self._overdue if item != namesake]
             else:
                 yield change
 

@@ -5,7 +5,7 @@ another leaves a gap. One ``ALTER TABLE`` can do both, but it has to take the pl
 either the removal or the addition, and the operations in between mustn't mind.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -55,20 +55,20 @@ class UniqueSwap:
     @property
     def can_keep_old(self) -> bool:
         """Whether the old constraints can exist at the position of the addition."""
-        return self._is_plain and not self._disturbs(self.old, self.new)
+        return self._can_span(self.old, self.new, _find_lost_fields)
 
     @property
     def can_have_new_early(self) -> bool:
         """Whether the new constraints can exist at the position of the removal."""
-        if not self._is_plain or self._disturbs(self.new, self.old):
-            return False
         # A field that only the new constraint covers may only now become indexable.
         altered = {
             info.operation.name
             for info in self._operations_on_model
             if isinstance(info.operation, ops.AlterField)
         }
-        return altered.isdisjoint(_get_fields(self.new) - _get_fields(self.old))
+        if altered & (_get_fields(self.new) - _get_fields(self.old)):
+            return False
+        return self._can_span(self.new, self.old, _find_gained_fields)
 
     @cached_property
     def _changes(self) -> list[ConstraintChange]:
@@ -95,32 +95,40 @@ class UniqueSwap:
             if model in {info.model, (info.app_label, name)}:
                 yield info
 
-    @cached_property
-    def _is_plain(self) -> bool:
+    @property
+    def is_plain(self) -> bool:
         """Whether Django writes all the SQL, and none of the project's code runs."""
         if any(map(_runs_own_code, self._operations)):
             return False
         return all(map(_can_be_combined, self._changes))
 
-    def _disturbs(
-        self, constraints: list[Constraint], others: list[Constraint]
+    def _can_span(
+        self,
+        constraints: list[Constraint],
+        others: list[Constraint],
+        find_fields: Callable[[OperationInfo], set[str]],
     ) -> bool:
-        """Return whether an operation only works while the table lacks ``constraints``.
+        """Return whether ``constraints`` can exist during all of the operations.
 
-        ``others`` are the constraints that they're swapped with.
+        ``others`` are the constraints that they're swapped with. ``find_fields``
+        returns the fields that mustn't have a constraint while an operation runs.
         """
         fields = _get_fields(constraints)
+        for info in self._operations_on_model:
+            if info.renamed and fields & {info.renamed.old.name, info.renamed.new.name}:
+                fields |= {info.renamed.old.name, info.renamed.new.name}
         names = {item.name for item in constraints} - {item.name for item in others}
         members = [
             change.migration.operations[change.position] for change in self._changes
         ]
         for info in self._operations_on_model:
             operation = info.operation
-            if _get_index_name(operation) in names and operation not in members:
-                return True
-            if fields & _find_changed_fields(info):
-                return True
-        return False
+            needs_name = (
+                _get_index_name(operation) in names and operation not in members
+            )
+            if needs_name or fields & find_fields(info):
+                return False
+        return self.is_plain
 
 
 def find_swaps(replacements: Iterable[Replacement]) -> list[UniqueSwap]:
@@ -190,15 +198,21 @@ def _get_index_name(operation: object) -> str | None:
     return None
 
 
-def _find_changed_fields(info: OperationInfo) -> set[str]:
-    """Return the fields that an operation adds, removes, fills, or stops indexing."""
+def _find_lost_fields(info: OperationInfo) -> set[str]:
+    """Return the fields that an operation removes, fills, or makes unindexable."""
     operation = info.operation
-    if info.conversion:
-        return {*info.conversion.forwards, *info.conversion.backwards}
     if isinstance(operation, ops.AlterField):
-        # MySQL can't index these types.
         is_large = isinstance(operation.field, BinaryField | JSONField | TextField)
         return {operation.name} if is_large else set()
-    if isinstance(operation, ops.AddField | ops.RemoveField | ops.RunPython):
-        return {getattr(operation, "name", "")}  # A Backfill is a RunPython.
-    return set()
+    return {info.dropped.name} if info.dropped else _find_filled_fields(info)
+
+
+def _find_gained_fields(info: OperationInfo) -> set[str]:
+    """Return the fields that an operation adds or fills."""
+    return {info.added.name} if info.added else _find_filled_fields(info)
+
+
+def _find_filled_fields(info: OperationInfo) -> set[str]:
+    if info.is_python:  # It's a Backfill.
+        return {getattr(info.operation, "name", "")}
+    return {field.name for field in info.converted_fields}

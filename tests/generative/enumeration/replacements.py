@@ -17,6 +17,7 @@ from tests.generative.enumeration.scripts import (
     write_field_operation,
     write_operation,
 )
+from tests.settings import VENDOR
 
 NAME = "on_f"
 INDEXES = {
@@ -222,6 +223,8 @@ def _follow_advice(change: str, kind: str, definition: Definition) -> File | Non
         replacement = _convert(add_argument(NUMBER, "unique=True"))
     elif change == "convert" and kind not in INDEXES:
         replacement = replace(replacement, attributes=[ACCEPT_GAP])
+    elif kind not in INDEXES and VENDOR == "mysql":
+        replacement = replace(replacement, attributes=[ACCEPT_GAP, *IN_ONE_STAGE])
     *preparation, freeing = replacement.freeing
     operations = [
         *preparation,

@@ -16,6 +16,9 @@ from syzygy.database.backends.statements import Access, LongLockCause, Statement
 CAUSE = "PostgreSQL 14.0 to 14.3 can corrupt an index that they build concurrently"
 UPGRADE = "Upgrade the server to PostgreSQL 14.4 or later."
 _BUILDS_INDEX = r"^(CREATE (UNIQUE )?INDEX|REINDEX)\b|\bADD CONSTRAINT \S+ UNIQUE\b"
+# Matches the word in REINDEX's list of options. The list mustn't end up empty, so it's
+# replaced with an option that has no effect.
+_OPTION = re.compile(r"(?i)\bCONCURRENTLY( \w+)?(?= ?[,)])")
 
 
 def is_affected(connection: BaseDatabaseWrapper) -> bool:
@@ -32,12 +35,8 @@ def without_concurrent_build(connection: BaseDatabaseWrapper, sql: str) -> str |
     if len(statements) != 1 or not statements[0].search(_BUILDS_INDEX):
         return None
     [statement] = statements
-    # REINDEX also accepts the word in a list of options, where it needs a value.
-    masked = re.sub(
-        r"(?i)\bCONCURRENTLY(?= ?[,)])", "CONCURRENTLY FALSE", statement.masked
-    )
-    masked = re.sub(r"(?i) CONCURRENTLY (?!FALSE\b)", " ", masked)
-    return statement.unmask(masked)
+    masked = _OPTION.sub("VERBOSE FALSE", statement.masked)
+    return statement.unmask(re.sub(r"(?i) CONCURRENTLY\b", "", masked))
 
 
 def explain(statement: Statement, access: Access) -> Access:
