@@ -310,6 +310,7 @@ def test_each_field_class_of_django_has_cases() -> None:
         pytest.param(list(other_changes()), id="others"),
     ],
 )
+@pytest.mark.usefixtures("fixed_mysql")
 def test_check_without_a_database_agrees_with_the_plan(
     books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch, cases: list[Case]
 ) -> None:
@@ -448,6 +449,8 @@ def compare_with_step(finding: str, step: Step | None) -> str:
     if is_mysql_9() and any("longtext DEFAULT ('')" in sql for sql in step["sql"]):
         # No other server copies for this, so it takes the plan to report it.
         return f"unexpected: {finding}" if finding else ""
+    # Without a server, the check has to add which versions its advice holds for.
+    finding = finding.partition("\nOn MySQL, this only avoids a copy from")[0]
     if cause in finding and finding.endswith(remedy):
         return ""
     return f"the plan has {warning} {remedy} The check has: {finding or 'nothing'}"

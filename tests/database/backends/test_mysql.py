@@ -131,6 +131,7 @@ def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(books: Books) 
     assert is_reported != copies_online()
 
 
+@pytest.mark.usefixtures("fixed_mysql")
 def test_plan_knows_what_each_statement_does_after_the_earlier_ones(
     books: Books,
 ) -> None:
@@ -475,6 +476,7 @@ def test_relaxed_column_keeps_a_check_from_sql(
     assert schema() == first_schema
 
 
+@pytest.mark.usefixtures("fixed_mysql")
 def test_column_keeps_its_check_without_a_long_lock(
     books: Books, settings: Any
 ) -> None:
@@ -494,6 +496,7 @@ def test_column_keeps_its_check_without_a_long_lock(
     assert count_checks_on_n() == checks
 
 
+@pytest.mark.usefixtures("fixed_mysql")
 def test_read_only_user_sees_no_long_lock_for_a_removed_column_with_a_check(
     books: Books, settings: Any
 ) -> None:
@@ -657,6 +660,7 @@ def test_user_without_global_privileges_can_probe(books: Books) -> None:
         ]
 
 
+@pytest.mark.usefixtures("fixed_mysql")
 def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(
     books: Books,
     settings: Any,
@@ -690,6 +694,7 @@ def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(
     books.assert_same_as_django()
 
 
+@pytest.mark.usefixtures("fixed_mysql")
 def test_rebuild_that_clients_keep_failing_is_run_by_hand_as_documented(
     books: Books, settings: Any
 ) -> None:
@@ -768,6 +773,7 @@ def test_longer_lock_timeout_keeps_an_index_build_from_starting_over(
     books.assert_same_as_django()
 
 
+@pytest.mark.usefixtures("fixed_mysql")
 def test_statements_below_the_limit_are_those_of_django(books: Books) -> None:
     """Without a low MIGRATION_LONG_LOCK_LIMIT, the SQL gets no ALGORITHM clause."""
     books.deploy(n=IntegerField(null=True))
@@ -998,6 +1004,7 @@ def interrupted_after(fragment: str) -> Iterator[None]:
     connection.close()
 
 
+@pytest.mark.usefixtures("fixed_mysql")
 def test_migration_resumes_between_adding_a_column_and_its_default(
     books: Books, settings: Any
 ) -> None:
@@ -1072,6 +1079,7 @@ def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
     books.assert_same_as_django()
 
 
+@pytest.mark.usefixtures("fixed_mysql")
 def test_old_release_gets_random_uuids_in_a_new_unique_field(
     books: Books, settings: Any
 ) -> None:

@@ -176,6 +176,7 @@ def generated_lowercase_title(*, db_persist: bool) -> Field:
         ),
     ],
 )
+@pytest.mark.usefixtures("fixed_mysql")
 def test_advice_avoids_a_copy_on_mysql(
     books: Books,
     settings: Any,
@@ -307,6 +308,7 @@ def test_advice_avoids_a_copy_on_mysql_and_mariadb(
         "unique",
     ],
 )
+@pytest.mark.usefixtures("fixed_mysql")
 def test_new_column_name_avoids_the_copy_for_a_new_type(
     books: Books, settings: Any, old: Field, new: Field, advised: Field | None
 ) -> None:
@@ -596,6 +598,7 @@ def test_documented_pt_online_schema_change_example_widens_a_key(
     books.assert_same_as_django()
 
 
+@pytest.mark.usefixtures("fixed_mysql")
 def test_documented_pt_online_schema_change_example_also_adds_a_column(
     books: Books, settings: Any, tmp_path: Path
 ) -> None:

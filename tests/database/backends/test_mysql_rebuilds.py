@@ -391,9 +391,13 @@ def test_unique_index_that_becomes_the_primary_key_is_protected(books: Books) ->
                 )
             ]
         ),
+        migrations.RunSQL(
+            "LOCK TABLES shop_book WRITE; "
+            "ALTER TABLE shop_book MODIFY pages int NULL; UNLOCK TABLES"
+        ),
         migrations.RunPython(allow_null_through_cursor),
     ],
-    ids=["statement", "comment", "script", "cursor"],
+    ids=["statement", "comment", "script", "locked", "cursor"],
 )
 def test_own_sql_copies_the_table(books: Books, operation: Any) -> None:
     deploy_full_table(books)

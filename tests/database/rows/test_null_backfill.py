@@ -5,6 +5,7 @@ The batches can't be rolled back, so they don't run if the migration is going to
 
 from __future__ import annotations
 
+import re
 from decimal import Decimal
 from typing import Any
 
@@ -366,7 +367,7 @@ def test_failure_after_the_backfill_says_how_many_rows_were_changed(
     books: Books,
 ) -> None:
     def fail_to_disallow_null(run: Any, sql: str, *args: Any) -> Any:
-        if sql.endswith(("SET NOT NULL", "integer NOT NULL")):
+        if re.search(r"(SET|MODIFY `n` integer) NOT NULL", sql):
             raise OperationalError("No space left on device")
         return run(sql, *args)
 

@@ -36,7 +36,7 @@ _AVOIDED_REBUILD = LongLockCause(
     ),
     remedy=(
         f"{rebuilds.UPGRADE} Those versions make this change without a copy.",
-        f"If you can't upgrade: {predictions.ACCEPT_COPY}",
+        f"Otherwise, accept the copy. {predictions.ACCEPT_COPY}",
     ),
 )
 
