@@ -111,7 +111,10 @@ class Executor:
             self.journal, self.loader.applied_migrations
         )
         for point in unfinished:
-            is_withdrawn = self.planner.selection.withdraws(point.entry.owner)
+            owner = point.entry.owner
+            # A rollback doesn't concern a migration that another service is applying.
+            is_own = not self.loader.is_foreign(owner)
+            is_withdrawn = is_own and self.planner.selection.withdraws(owner)
             output.say(advice.describe_remains(point, is_withdrawn=is_withdrawn))
         return self.planner.state
 

@@ -202,6 +202,8 @@ def _refuse_abandoned_drop(
     An interrupted migration that this command doesn't resume may have begun to drop a
     column or table that the release being deployed still needs.
     """
+    if loader.is_foreign(point.entry.owner):
+        return  # This release doesn't use the app's tables.
     may_have_dropped = withdraws and progress is None and not point.is_trusted
     progress = progress or point.progress
     if not progress.has_begun_to_drop and not may_have_dropped:

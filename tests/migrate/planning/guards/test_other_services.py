@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from django.core.management import CommandError
 from django.db import migrations
 from django.db.models import F, IntegerField
 from django.test import override_settings
@@ -14,6 +15,8 @@ from tests.support.books import Books
 from tests.support.commands import migrate, read_status
 from tests.support.diagnostics import find_warnings, read_warnings
 from tests.support.fields import char
+from tests.support.interference import before_statement, cancel
+from tests.support.marks import only_mysql
 from tests.support.sql import column, execute, query, run_advised_sql
 
 CREATE_NOTE = migrations.CreateModel(
@@ -118,6 +121,29 @@ def test_rollback_keeps_the_sync_triggers_of_another_service(books: Books) -> No
     assert query("SELECT text, body FROM press_note") == [("b", "b")]
     migrate_press()
     assert query("SELECT * FROM press_note") == [(1, "b")]
+
+
+@only_mysql
+def test_interrupted_migration_of_another_service_is_left_to_it(books: Books) -> None:
+    """The other service has created a table and dropped a column when it stops."""
+    old_release = read_status()["release"]["fingerprint"]
+    books.add(migrations.AddField("Book", "pages", IntegerField(default=3)))
+    migrate()
+    operations = [
+        migrations.CreateModel("Tag", [("id", IntegerField(primary_key=True))]),
+        REMOVE_TEXT,
+        migrations.AddField("Note", "rank", IntegerField(null=True)),
+    ]
+    books.project.add("press", "0002_change", operations)
+    with before_statement("ALTER.* ADD COLUMN", cancel), pytest.raises(CommandError):
+        migrate_press()
+
+    output = migrate("--rollback-to", old_release)
+
+    assert "Interrupted and only partially applied: apply press.0002_change" in output
+    assert "--resume-at" not in output
+    migrate_press()
+    assert query("SELECT * FROM press_note") == [(1, None)]
 
 
 def test_rollback_leaves_the_deployment_of_another_service_open(books: Books) -> None:
