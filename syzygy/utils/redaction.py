@@ -60,6 +60,8 @@ _VALUE_IN_DATA_ERROR = re.compile(r'(?<=: ).*|["«»„“].*["«»“”]', re.
 _VALUES_OF_KEY = re.compile(r"(?<=\)=\().*(?=\))", re.DOTALL)
 # The SQLSTATEs of NOT NULL and check violations, whose detail lists the whole row.
 _FAILING_ROW = {"23502", "23514"}
+# The SQLSTATE for a wrong role, extension or setting, which counts as a DataError.
+_INVALID_PARAMETER = "22023"
 # Django's own error for an orphaned row, which it raises after a migration on SQLite.
 _ORPHAN = re.compile(
     r"(?P<start>The row in table '.*?' with primary key ')(?P<key>.*?)"
@@ -140,7 +142,7 @@ def _hide_values_of_postgresql(error: Error, message: str) -> str:
     parts = getattr(error.__cause__, "diag", None)
     if parts is None:
         return message
-    if isinstance(error, DataError):
+    if isinstance(error, DataError) and parts.sqlstate != _INVALID_PARAMETER:
         return _VALUE_IN_DATA_ERROR.sub("?", parts.message_primary or message)
     if not str(parts.sqlstate).startswith("23"):  # Not a constraint violation.
         return message

@@ -284,12 +284,13 @@ def test_orphan_is_reported_without_its_value(books: Books) -> None:
     [
         ("SELECT missing FROM shop_book", 'column "missing" does not exist'),
         ("SELECT 'a' FROM FROM", "LINE 1: SELECT 'a' FROM FROM"),
+        ("SET ROLE nobody", 'role "nobody" does not exist'),
         (
             "CREATE VIEW titles AS SELECT title FROM shop_book; DROP TABLE shop_book",
             "view titles depends on table shop_book",
         ),
     ],
-    ids=["column", "syntax", "dependency"],
+    ids=["column", "syntax", "role", "dependency"],
 )
 def test_error_that_is_not_about_rows_is_shown_whole(
     books: Books, sql: str, line: str

@@ -69,7 +69,9 @@ def _find_rebuilt_tables(backend: Backend, info: OperationInfo) -> Iterator[str]
     for nested in info.running_operations:
         for statement in parse(nested.sql, "mysql"):
             sql, table = statement.sql, unquote(statement.table)
-            if not rebuilds.may_lose_rows(backend, sql) or online.takes_algorithm(sql):
+            if online.takes_algorithm(sql):
+                continue
+            if not rebuilds.may_lose_rows(backend, sql, if_unknown=False):
                 continue
             # With only a LOCK clause, the server prefers an instant change too.
             may_be_instant = not statement.search(r"\bALGORITHM( ?= ?| )INPLACE\b")

@@ -147,7 +147,9 @@ class DeploymentRecorder:
         unfinished = self.journal.get_open_migrations()
         pending = unfinished.difference(self.loader.applied_migrations)
         # Another service's postponed migrations are still going to run.
-        pending = {key for key in pending if not self.loader.is_foreign(key)}
+        rollback = self.planner.selection.rollback
+        kept = rollback.kept if rollback else ()
+        pending = {key for key in pending if not self.loader.is_foreign(key, kept)}
         self.tracker.withdraw(set(filter(self.planner.selection.withdraws, pending)))
 
     def _end_post_deploy(self, planner: PostDeployPlanner) -> None:

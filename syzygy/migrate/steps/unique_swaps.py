@@ -61,7 +61,7 @@ class SwapPlanner:
         """
         self._overdue = list(self._find_overdue_removals())
         for swap in find_swaps(gaps):
-            if swap.is_possible:
+            if swap.can_keep_old or swap.can_have_new_early:
                 self._plan(swap)
         for change in self._overdue:
             if change not in self.swaps.carriers:
@@ -74,23 +74,22 @@ class SwapPlanner:
 
     def _plan(self, swap: UniqueSwap) -> None:
         dropped, added = swap.old, swap.new
-        can_wait = swap.can_keep_old
         if self.adapted.is_backward:
             dropped, added = added, dropped
-            can_wait = swap.can_have_new_early
+        waits = swap.waits_for_addition(is_backward=self.adapted.is_backward)
         additions = [
             change
             for change in self._changes
             if any(self._adds(change, constraint) for constraint in added)
         ]
-        if not can_wait:
+        if not waits:
             additions = list(self._skip_early_additions(additions))
         droppable = {change for item in dropped for change in self._get_removals(item)}
         changes = [*self._overdue, *self._changes]
         removals = [change for change in changes if change in droppable]
         if not (removals and additions):
             return
-        if can_wait:
+        if waits:
             self._carry(removals, additions, order=changes)
             self.swaps.displaced.update(set(removals).intersection(self._overdue))
         elif self._renames_column():

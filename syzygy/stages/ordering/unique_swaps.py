@@ -8,11 +8,14 @@ either the removal or the addition, and the operations in between mustn't mind.
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import product
 
 from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
 from django.db.models import BaseConstraint, BinaryField, JSONField, TextField
 
 from syzygy.analysis.constraints import Constraint
+from syzygy.analysis.fields import get_default_table
 from syzygy.analysis.operation_info import OperationInfo, analyze, analyze_migration
 from syzygy.stages.ordering.replaced_constraints import ConstraintChange, Replacement
 from syzygy.utils import provenance
@@ -24,6 +27,8 @@ CONSTRAINT_OPERATIONS = (
     ops.AlterUniqueTogether,
     ops.RemoveConstraint,
 )
+# An index can always hold a few columns with this many characters.
+_SHORT_TEXT = 255
 
 
 @dataclass(frozen=True)
@@ -49,12 +54,64 @@ class UniqueSwap:
 
     @property
     def is_possible(self) -> bool:
-        """Whether the swap can be made at all, in either direction."""
+        """Whether the swap can be made when the migration is applied."""
+        if self.is_renamed:
+            return False
         return self.can_keep_old or self.can_have_new_early
+
+    @property
+    def is_renamed(self) -> bool:
+        """Whether a rename in the migration keeps the swap from being planned.
+
+        The plan is made before the migration starts, when a column or table still has
+        its old name. That matters if the old index has to be looked up by its columns,
+        or if the new one has to be added early.
+        """
+        if all(constraint.name for constraint in self.old) and self.can_keep_old:
+            return False
+        infos = analyze_migration(self._changes[0].migration)
+        return any(_renames(*pair) for pair in product(infos, [*self.old, *self.new]))
+
+    def waits_for_addition(self, *, is_backward: bool) -> bool:
+        """Return whether to put off the removals, rather than make the additions early.
+
+        If ``is_backward`` is true, the new constraints are the ones that are removed.
+        """
+        dropped = self.old
+        can_wait, can_hurry = self.can_keep_old, self.can_have_new_early
+        if is_backward:
+            dropped = self.new
+            can_wait, can_hurry = can_hurry, can_wait
+        if not (can_wait and can_hurry):
+            return can_wait
+        # Altering a field can make rows violate the dropped constraint, as when NULLs
+        # get a default. But an early addition can't name a column that's renamed later.
+        between = [
+            info.operation
+            for info in self._operations_on_model
+            if info.operation not in self._members
+        ]
+        altered = [item for item in between if isinstance(item, ops.AlterField)]
+        if any(isinstance(item, ops.RenameField) for item in between):
+            return True
+        if any(item.field.db_column for item in altered):
+            return True
+        return _get_fields(dropped).isdisjoint(item.name for item in altered)
 
     @property
     def can_keep_old(self) -> bool:
         """Whether the old constraints can exist at the position of the addition."""
+        # A field that leaves the constraint may become too long to be indexed.
+        leaving = _get_fields(self.old) - _get_fields(self.new)
+        for info in self._operations_on_model:
+            operation = info.operation
+            if (
+                not isinstance(operation, ops.AlterField)
+                or operation.name not in leaving
+            ):
+                continue
+            if (operation.field.max_length or 0) > _SHORT_TEXT:
+                return False
         return self._can_span(self.old, self.new, _find_lost_fields)
 
     @property
@@ -76,6 +133,13 @@ class UniqueSwap:
             change
             for replacement in self.replacements
             for change in (replacement.removal, replacement.addition)
+        ]
+
+    @cached_property
+    def _members(self) -> list[Operation]:
+        """The operations that remove and add the constraints."""
+        return [
+            change.migration.operations[change.position] for change in self._changes
         ]
 
     @cached_property
@@ -118,13 +182,10 @@ class UniqueSwap:
             if info.renamed and fields & {info.renamed.old.name, info.renamed.new.name}:
                 fields |= {info.renamed.old.name, info.renamed.new.name}
         names = {item.name for item in constraints} - {item.name for item in others}
-        members = [
-            change.migration.operations[change.position] for change in self._changes
-        ]
         for info in self._operations_on_model:
             operation = info.operation
             needs_name = (
-                _get_index_name(operation) in names and operation not in members
+                _get_index_name(operation) in names and operation not in self._members
             )
             if needs_name or fields & find_fields(info):
                 return False
@@ -154,6 +215,19 @@ def find_swaps(replacements: Iterable[Replacement]) -> list[UniqueSwap]:
 
 def _get_fields(constraints: list[Constraint]) -> set[str]:
     return {name for constraint in constraints for name in constraint.columns}
+
+
+def _renames(info: OperationInfo, constraint: Constraint) -> bool:
+    """Return whether an operation renames a constraint's table or one of its columns.
+
+    A renamed model or field that keeps its table or column has a name set explicitly.
+    """
+    if info.renamed is None or info.renamed.new.model != constraint.model:
+        return False
+    name = info.renamed.new.name
+    if name:
+        return constraint.columns.get(name) in {name, f"{name}_id"}
+    return constraint.table == get_default_table(constraint.model)
 
 
 def _can_be_combined(change: ConstraintChange) -> bool:

@@ -136,6 +136,7 @@ def test_statements_are_classified_as_the_server_runs_them(books: Books) -> None
         "COMMENT = 'FORCE'": False,
         "DEFAULT CHARSET = latin1": False,
         "DROP pages": True,
+        "DROP PRIMARY KEY, ADD CONSTRAINT PRIMARY KEY (pages)": True,
         "ENGINE = InnoDB": True,
         "FORCE": True,
         "MODIFY `PAGES` int NOT NULL COMMENT 'NULL'": False,
@@ -367,10 +368,20 @@ def test_new_database_is_protected_once_a_table_has_rows(books: Books) -> None:
     assert rewrites == ["in place", "copy"]
 
 
-def test_unique_index_that_becomes_the_primary_key_is_protected(books: Books) -> None:
+@pytest.mark.parametrize(
+    "operation",
+    [
+        migrations.AlterField("Book", "pages", IntegerField(unique=True)),
+        migrations.RunSQL("ALTER TABLE shop_book ADD CONSTRAINT PRIMARY KEY (id)"),
+    ],
+    ids=["unique", "primary"],
+)
+def test_index_that_becomes_the_primary_key_is_protected(
+    books: Books, operation: Any
+) -> None:
     deploy_full_table(books)
     execute("ALTER TABLE shop_book MODIFY id bigint NOT NULL, DROP PRIMARY KEY")
-    books.add(migrations.AlterField("Book", "pages", IntegerField(unique=True)))
+    books.add(operation)
 
     with watching_rewrites() as rewrites:
         migrate()
@@ -466,6 +477,16 @@ def test_overruled_sql_counts_as_a_long_lock(books: Books, settings: Any) -> Non
     assert read_planned_sql() == [f"{sql}, ALGORITHM=COPY"]
 
 
+def test_sql_that_cannot_take_a_clause_is_refused_up_front(
+    books: Books, settings: Any
+) -> None:
+    deploy_full_table(books)
+    refuse_copies(books, settings)
+    books.add(migrations.RunSQL("ALTER TABLE shop_book ADD COLUMN engine varchar(9)"))
+
+    assert "Nothing was applied." in run("migrate", status=1)
+
+
 def test_ignore_comment_lets_sql_rebuild_in_place(books: Books, settings: Any) -> None:
     deploy_full_table(books)
     refuse_copies(books, settings)
@@ -485,11 +506,13 @@ def test_online_sql_that_does_not_rebuild_runs_as_written(
 ) -> None:
     deploy_full_table(books)
     refuse_copies(books, settings)
-    statements = [
+    statements: list[Any] = [
         "ALTER TABLE shop_book ADD INDEX (pages), ALGORITHM=INPLACE, LOCK=NONE",
         "ALTER TABLE shop_book MODIFY title varchar(30) NOT NULL, LOCK=NONE",
         "ALTER TABLE shop_book ADD stock int, LOCK=NONE",
+        "ALTER TABLE shop_book MODIFY isbn varchar(30), ALGORITHM=INPLACE, LOCK=NONE",
     ]
+    books.add(migrations.AddField("Book", "isbn", char(null=True)))
     books.add(migrations.RunSQL(statements), stage=Stage.PRE_DEPLOY)
 
     with watching_rewrites() as rewrites:

@@ -151,6 +151,34 @@ def test_new_automatic_key_numbers_the_rows(books: Books) -> None:
     assert column("id") == [1, 2]
 
 
+def test_server_still_shortens_an_index_that_is_too_long(books: Books) -> None:
+    """A strict mode would reject these, although they don't change any values."""
+    books.deploy(url=char(200, db_index=True))
+    books.insert(title="Emma", url="x" * 200)
+    books.add(
+        migrations.AlterField("Book", "url", char(2000, db_index=True)),
+        migrations.AddField("Book", "path", char(1000, null=True, db_index=True)),
+        migrations.AddField("Book", "notes", char(70000, null=True)),
+    )
+
+    roll_out()
+
+    assert column("url") == ["x" * 200]
+    assert applied() == ["0001", "0002"]
+
+
+def test_longer_index_is_no_excuse_to_lose_characters(books: Books) -> None:
+    """Django's MODIFY would reset the column's character set to the table's."""
+    books.deploy(url=char(200, db_index=True))
+    books.insert(title="Emma", url="\N{SNOWMAN}")
+    execute("ALTER TABLE shop_book DEFAULT CHARSET latin1")
+    books.add(migrations.AlterField("Book", "url", char(4000, db_index=True)))
+
+    run("migrate", status=1)
+
+    assert column("url") == ["\N{SNOWMAN}"]
+
+
 def test_zero_dates_are_still_copied(books: Books) -> None:
     books.deploy(pages=IntegerField(), published=DateField())
     execute("INSERT INTO shop_book VALUES (1, 'Emma', 474, '0000-00-00')")

@@ -208,6 +208,80 @@ def test_field_of_the_old_constraint_is_removed_in_between(books: Books) -> None
     books.assert_same_as_django()
 
 
+@pytest.mark.parametrize(
+    ("code", "fields"),
+    [
+        (char(default=""), ["title", "code", "pages"]),
+        (char(2000, null=True), ["title", "pages"]),
+    ],
+    ids=["NULLs become duplicates", "too long to index"],
+)
+def test_field_is_altered_in_a_way_that_the_old_constraint_would_reject(
+    books: Books, code: Any, fields: list[str]
+) -> None:
+    books.deploy(
+        options={"constraints": [unique("title", "code", name="same")]},
+        code=char(null=True),
+        pages=IntegerField(),
+    )
+    books.insert(title="Emma", code=None, pages=474)
+    books.insert(title="Emma", code=None, pages=475)
+    books.add(
+        migrations.RemoveConstraint("book", "same"),
+        migrations.AlterField("book", "code", code),
+        migrations.AddConstraint("book", unique(*fields, name="same")),
+    )
+
+    assert "DROP INDEX `same`, ADD CONSTRAINT" in migrate("--plan", "--verbosity=2")
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_renamed_column_is_refused_until_it_has_its_own_migration(books: Books) -> None:
+    """The old index can't be looked up by a name that its column doesn't have yet."""
+    books.deploy(
+        options={"unique_together": {("title", "code")}},
+        code=char(),
+        pages=IntegerField(),
+    )
+    books.insert(title="Emma", code="a", pages=474)
+    rename = migrations.RenameField("book", "code", "isbn")
+    swap = migrations.AlterUniqueTogether("book", {("title", "isbn", "pages")})
+    books.add(rename, swap, stage=Stage.PRE_DEPLOY)
+
+    assert "Move the rename to a migration of its own" in refusal()
+
+    books.correct(rename, stage=Stage.PRE_DEPLOY)
+    migrate("--pre-deploy")
+    books.add(swap)
+    with duplicating("title, isbn, pages"):
+        migrate("--pre-deploy")
+
+    assert column("title") == ["Emma"]
+
+
+def test_renamed_field_that_keeps_its_column_is_no_obstacle(books: Books) -> None:
+    """This is how makemigrations renames a field."""
+    books.deploy(
+        options={"unique_together": {("title", "code")}},
+        code=char(),
+        pages=IntegerField(),
+    )
+    books.insert(title="Emma", code="a", pages=474)
+    books.add(
+        migrations.AlterField("book", "code", char(db_column="code")),
+        migrations.RenameField("book", "code", "isbn"),
+        migrations.AlterUniqueTogether("book", {("title", "isbn", "pages")}),
+    )
+
+    with duplicating("title, code, pages"):
+        migrate("--pre-deploy")
+
+    assert column("title") == ["Emma"]
+    books.assert_same_as_django()
+
+
 def test_foreign_key_gets_the_index_that_django_gives_it(books: Books) -> None:
     """Both old constraints start with the key, so Django indexes it before the last."""
     books.add(migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))

@@ -7,7 +7,7 @@ safe, so a statement that may rebuild its table is made instant or else made to 
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -42,7 +42,8 @@ _DEMANDS_SAFE_METHOD = r"\bALGORITHM( ?= ?| )(INSTANT|COPY)\b"
 #
 # Matches an action of ALTER TABLE that never rebuilds the table in place.
 _KEEPS_TABLE = (
-    rf"^ADD (CONSTRAINT ({NAME} )?)?(UNIQUE|INDEX|KEY|SPATIAL|FOREIGN KEY|CHECK)\b"
+    rf"^ADD (CONSTRAINT ((?!PRIMARY ){NAME} )?)?"
+    r"(UNIQUE|INDEX|KEY|SPATIAL|FOREIGN KEY|CHECK)\b"
     rf"|^ADD (COLUMN )?{NAME} .*\bAS ?\((?!.*\bSTORED\b)"
     r"|^DROP (INDEX|KEY|FOREIGN KEY|CHECK|CONSTRAINT)\b"
     r"|^(RENAME|ALTER|(DIS|EN)ABLE KEYS)\b"
@@ -76,17 +77,23 @@ def is_affected(connection: BaseDatabaseWrapper) -> bool:
     return any(first <= version < fixed for first, fixed in _AFFECTED_VERSIONS)
 
 
-def may_lose_rows(backend: Backend, sql: str) -> bool:
+def may_lose_rows(backend: Backend, sql: str, *, if_unknown: bool = True) -> bool:
     """Return whether SQL could make an affected server rebuild a table in place.
 
-    The answer depends on the table's current definition. When in doubt, it's yes.
+    The answer depends on the table's current definition. ``if_unknown`` is the answer
+    for SQL that redefines a column that doesn't exist yet.
     """
     if not _MAY_BE_DDL.search(sql) or not is_affected(backend.connection):
         return False
-    return any(_may_rebuild(backend, statement) for statement in parse(sql, "mysql"))
+    return any(
+        _may_rebuild(backend, statement, if_unknown=if_unknown)
+        for statement in parse(sql, "mysql")
+    )
 
 
-def _may_rebuild(backend: Backend, statement: ParsedStatement) -> bool:
+def _may_rebuild(
+    backend: Backend, statement: ParsedStatement, *, if_unknown: bool
+) -> bool:
     if statement.search(_DEMANDS_SAFE_METHOD):
         return False
     if statement.search(r"^(OPTIMIZE|CREATE FULLTEXT)\b"):
@@ -104,12 +111,19 @@ def _may_rebuild(backend: Backend, statement: ParsedStatement) -> bool:
     if adds_unique and columns and not any(is_key for _, _, is_key in columns):
         return True  # InnoDB turns the new index into the primary key.
     is_required = {name: bool(required) for name, required, _ in columns}
-    for action in actions:
-        if change := action.search(_REDEFINES_COLUMN):
-            column = unquote(action.unmask(change["column"])).lower()
-            if is_required.get(column) != bool(action.search(r"\bNOT NULL\b")):
-                return True
-    return False
+    return any(
+        _changes_null(action, is_required, if_unknown=if_unknown) for action in actions
+    )
+
+
+def _changes_null(
+    action: ParsedStatement, is_required: Mapping[str, bool], *, if_unknown: bool
+) -> bool:
+    change = action.search(_REDEFINES_COLUMN)
+    column = unquote(action.unmask(change["column"])).lower() if change else ""
+    if column not in is_required:
+        return if_unknown
+    return is_required[column] != bool(action.search(r"\bNOT NULL\b"))
 
 
 def _without_method(statement: ParsedStatement) -> ParsedStatement:

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -18,26 +20,48 @@ _LEGACY_CHECKS = {
     "NO_ZERO_IN_DATE",
     "TRADITIONAL",
 }
+# Inside storing_strictly(), the connection's own mode if that isn't strict.
+_lenient_mode: ContextVar[str | None] = ContextVar("lenient_mode", default=None)
 
 
 @contextmanager
 def changing(
     connection: BaseDatabaseWrapper, name: str, change: Callable[[str], str | int]
-) -> Iterator[None]:
-    """Set a session variable to ``change(its value)`` until the end of the block."""
+) -> Iterator[Any]:
+    """Set a session variable to ``change(its value)``, and yield its original value."""
     backend = Backend(connection)
     set_sql = f"SET SESSION {name} = %s"
     original = backend.query_value(f"SELECT @@SESSION.{name}")
     backend.execute(set_sql, change(original))
     try:
-        yield
+        yield original
     finally:
         server.clean_up_session(connection, set_sql, [original])
 
 
+@contextmanager
+def storing_strictly(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Run the block in a strict mode."""
+    with changing(connection, "sql_mode", make_strict) as original:
+        token = _lenient_mode.set(None if _is_strict(original) else original)
+        try:
+            yield
+        finally:
+            _lenient_mode.reset(token)
+
+
+def get_lenient_mode() -> str | None:
+    """Return the connection's own mode if it's only strict for the current block."""
+    return _lenient_mode.get()
+
+
+def _is_strict(sql_mode: str) -> bool:
+    return not _STRICT_MODES.isdisjoint(sql_mode.split(","))
+
+
 def make_strict(sql_mode: str) -> str:
     """Return a mode that rejects a value rather than changing it to fit."""
-    if _STRICT_MODES.isdisjoint(sql_mode.split(",")):
+    if not _is_strict(sql_mode):
         # These checks have only given warnings so far, so rows may well fail them.
         sql_mode = allow_legacy_values(sql_mode)
     # Without NO_AUTO_VALUE_ON_ZERO, making a key AUTO_INCREMENT would renumber row 0.

@@ -193,7 +193,7 @@ def _ends(loader: Loader, record: DeploymentRecord, kept: set[MigrationKey]) -> 
         return False
     if not loader.get_known().isdisjoint(record.migrations):
         return True
-    if all(map(loader.is_foreign, record.migrations)):
+    if all(loader.is_foreign(key, kept) for key in record.migrations):
         return False  # This may be another service's deployment.
     # The command is running from code that has none of the deployment's migrations,
     # such as the old release. It can't unapply those migrations, but it can clean up

@@ -161,6 +161,24 @@ def test_rollback_leaves_the_deployment_of_another_service_open(books: Books) ->
     assert 'Once the old release has stopped, run "migrate"' in status
 
 
+def test_rollback_ends_the_deployment_of_an_app_that_its_target_has(
+    books: Books,
+) -> None:
+    """One service had both apps, began to remove a field, and then dropped "press"."""
+    with override_settings(INSTALLED_APPS=["syzygy", "tests.shop", "tests.press"]):
+        migrate()
+        old_release = read_status()["release"]["fingerprint"]
+        books.project.add("press", "0002_remove", [REMOVE_TEXT])
+        migrate("--pre-deploy")
+    books.add(migrations.AddField("Book", "pages", IntegerField(default=3)))
+    migrate("--pre-deploy")
+
+    migrate("--pre-deploy", "--rollback-to", old_release)
+    migrate("--rollback-to", old_release)
+
+    assert query("SELECT id FROM syzygy_rollout WHERE status = 'expanded'") == []
+
+
 def test_installed_app_without_a_migrations_package_still_gets_advice(
     books: Books, settings: Any
 ) -> None:
