@@ -61,7 +61,7 @@ class SwapPlanner:
         """
         self._overdue = list(self._find_overdue_removals())
         for swap in find_swaps(gaps):
-            if swap.can_keep_old or swap.can_have_new_early:
+            if swap.is_possible:
                 self._plan(swap)
         for change in self._overdue:
             if change not in self.swaps.carriers:
@@ -73,18 +73,20 @@ class SwapPlanner:
                 )
 
     def _plan(self, swap: UniqueSwap) -> None:
-        dropped, added = swap.old, swap.new
+        # Put off the removals if possible, since the additions may rely on the
+        # operations in between.
+        dropped, added, waits = swap.old, swap.new, swap.can_keep_old
         if self.adapted.is_backward:
-            dropped, added = added, dropped
-        waits = swap.waits_for_addition(is_backward=self.adapted.is_backward)
+            dropped, added, waits = swap.new, swap.old, swap.can_have_new_early
+        droppable = {change for item in dropped for change in self._get_removals(item)}
         additions = [
             change
             for change in self._changes
             if any(self._adds(change, constraint) for constraint in added)
         ]
         if not waits:
-            additions = list(self._skip_early_additions(additions))
-        droppable = {change for item in dropped for change in self._get_removals(item)}
+            pending = droppable.intersection(self._changes)
+            additions = list(self._skip_early_additions(additions, pending))
         changes = [*self._overdue, *self._changes]
         removals = [change for change in changes if change in droppable]
         if not (removals and additions):
@@ -92,8 +94,8 @@ class SwapPlanner:
         if waits:
             self._carry(removals, additions, order=changes)
             self.swaps.displaced.update(set(removals).intersection(self._overdue))
-        elif self._renames_column():
-            return  # The addition may use a name that its column doesn't have yet.
+        elif any(map(self._needs_rename, additions)):
+            return  # This only happens when a migration is unapplied.
         else:
             self._carry(additions, removals, order=changes[::-1])
         self.closed += swap.replacements
@@ -115,13 +117,16 @@ class SwapPlanner:
                 self.swaps.carriers[change] = (namesakes or later)[-1]
 
     def _skip_early_additions(
-        self, additions: list[IndexChange]
+        self, additions: list[IndexChange], pending: set[IndexChange]
     ) -> Iterator[IndexChange]:
-        """Yield the additions, except those that an interrupted command has made."""
+        """Yield the additions, except those that an interrupted command has made.
+
+        ``pending`` holds the swap's removals that have yet to be made.
+        """
         is_resumed = self.remaining is not self.adapted.migration
         for change in additions:
             namesake = IndexChange(change.table, change.name)
-            if is_resumed and namesake not in self._changes and self._exists(change):
+            if is_resumed and namesake not in pending and self._exists(change):
                 self.swaps.displaced.add(change)
                 # If the old index had the same name, this isn't that index any more.
                 self._overdue = [item for item in self._overdue if item != namesake]
@@ -167,9 +172,13 @@ class SwapPlanner:
         )
         return [change for change in changes if change]
 
-    def _renames_column(self) -> bool:
-        template = self.database.editor.sql_rename_column
-        return any(statement.template == template for statement in self._statements)
+    def _needs_rename(self, addition: IndexChange) -> bool:
+        """Return whether an addition names a column that has yet to be renamed."""
+        return any(
+            statement.template == self.database.editor.sql_rename_column
+            and statement.get_placeholder("new_column") in addition.columns
+            for statement in self._statements
+        )
 
     def _adds(self, change: IndexChange, constraint: Constraint) -> bool:
         if not change.is_addition or change.table != self.quote(constraint.table):

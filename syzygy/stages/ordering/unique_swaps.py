@@ -12,10 +12,10 @@ from itertools import product
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
-from django.db.models import BaseConstraint, BinaryField, JSONField, TextField
+from django.db.models import BaseConstraint, BinaryField, Field, JSONField, TextField
 
 from syzygy.analysis.constraints import Constraint
-from syzygy.analysis.fields import get_default_table
+from syzygy.analysis.fields import get_column, get_default_table, has_db_index
 from syzygy.analysis.operation_info import OperationInfo, analyze, analyze_migration
 from syzygy.stages.ordering.replaced_constraints import ConstraintChange, Replacement
 from syzygy.utils import provenance
@@ -27,8 +27,8 @@ CONSTRAINT_OPERATIONS = (
     ops.AlterUniqueTogether,
     ops.RemoveConstraint,
 )
-# An index can always hold a few columns with this many characters.
-_SHORT_TEXT = 255
+# An index holds 768 characters in utf8mb4. This leaves room for its other columns.
+_LONG_TEXT = 500
 
 
 @dataclass(frozen=True)
@@ -54,78 +54,63 @@ class UniqueSwap:
 
     @property
     def is_possible(self) -> bool:
-        """Whether the swap can be made when the migration is applied."""
-        if self.is_renamed:
-            return False
-        return self.can_keep_old or self.can_have_new_early
+        """Whether the swap can be made at all."""
+        return not self.is_renamed and (self.can_keep_old or self.can_have_new_early)
 
     @property
     def is_renamed(self) -> bool:
-        """Whether a rename in the migration keeps the swap from being planned.
+        """Whether renaming a column or the table keeps the swap from being planned.
 
-        The plan is made before the migration starts, when a column or table still has
-        its old name. That matters if the old index has to be looked up by its columns,
-        or if the new one has to be added early.
+        That's the case if an index has to be looked up by its columns, or if the new
+        one has to be added early, when its columns may still have other names.
         """
-        if all(constraint.name for constraint in self.old) and self.can_keep_old:
+        constraints = [*self.old, *self.new]
+        if all(constraint.name for constraint in constraints) and self.can_keep_old:
             return False
-        infos = analyze_migration(self._changes[0].migration)
-        return any(_renames(*pair) for pair in product(infos, [*self.old, *self.new]))
-
-    def waits_for_addition(self, *, is_backward: bool) -> bool:
-        """Return whether to put off the removals, rather than make the additions early.
-
-        If ``is_backward`` is true, the new constraints are the ones that are removed.
-        """
-        dropped = self.old
-        can_wait, can_hurry = self.can_keep_old, self.can_have_new_early
-        if is_backward:
-            dropped = self.new
-            can_wait, can_hurry = can_hurry, can_wait
-        if not (can_wait and can_hurry):
-            return can_wait
-        # Altering a field can make rows violate the dropped constraint, as when NULLs
-        # get a default. But an early addition can't name a column that's renamed later.
-        between = [
-            info.operation
-            for info in self._operations_on_model
-            if info.operation not in self._members
-        ]
-        altered = [item for item in between if isinstance(item, ops.AlterField)]
-        if any(isinstance(item, ops.RenameField) for item in between):
-            return True
-        if any(item.field.db_column for item in altered):
-            return True
-        return _get_fields(dropped).isdisjoint(item.name for item in altered)
+        migration = self._changes[0].migration
+        infos = analyze(migration.operations[: self.end + 1], migration.app_label)
+        return any(_renames(*pair) for pair in product(infos, constraints))
 
     @property
     def can_keep_old(self) -> bool:
         """Whether the old constraints can exist at the position of the addition."""
-        # A field that leaves the constraint may become too long to be indexed.
-        leaving = _get_fields(self.old) - _get_fields(self.new)
-        for info in self._operations_on_model:
-            operation = info.operation
-            if (
-                not isinstance(operation, ops.AlterField)
-                or operation.name not in leaving
-            ):
+        for (name, field), old in product(self._altered_fields, self.old):
+            if name not in old.columns:
                 continue
-            if (operation.field.max_length or 0) > _SHORT_TEXT:
+            # NULLs never conflict, but the default that replaces them may.
+            if name in old.nullable_fields and not field.null:
+                return False
+            if _may_outgrow_index(field) and name not in _get_fields(self.new):
+                return False
+            # The key would rely on the old index, which then couldn't be dropped.
+            if field.is_relation and not has_db_index(field):
                 return False
         return self._can_span(self.old, self.new, _find_lost_fields)
 
     @property
     def can_have_new_early(self) -> bool:
         """Whether the new constraints can exist at the position of the removal."""
-        # A field that only the new constraint covers may only now become indexable.
-        altered = {
-            info.operation.name
+        required = {
+            name
+            for old in self.old
+            for name in old.columns.keys() - old.nullable_fields
+        }
+        for (name, field), new in product(self._altered_fields, self.new):
+            if name not in new.columns:
+                continue
+            # The field may only now become indexable. Or, when the migration is
+            # unapplied, its NULLs may be replaced.
+            if name not in _get_fields(self.old) or (field.null and name in required):
+                return False
+        return self._can_span(self.new, self.old, _find_gained_fields)
+
+    @property
+    def _altered_fields(self) -> list[tuple[str, Field]]:
+        return [
+            (info.operation.name, info.operation.field)
             for info in self._operations_on_model
             if isinstance(info.operation, ops.AlterField)
-        }
-        if altered & (_get_fields(self.new) - _get_fields(self.old)):
-            return False
-        return self._can_span(self.new, self.old, _find_gained_fields)
+        ]
 
     @cached_property
     def _changes(self) -> list[ConstraintChange]:
@@ -217,11 +202,20 @@ def _get_fields(constraints: list[Constraint]) -> set[str]:
     return {name for constraint in constraints for name in constraint.columns}
 
 
+def _may_outgrow_index(field: Field) -> bool:
+    is_large = isinstance(field, BinaryField | JSONField | TextField)
+    return is_large or (field.max_length or 0) > _LONG_TEXT
+
+
 def _renames(info: OperationInfo, constraint: Constraint) -> bool:
     """Return whether an operation renames a constraint's table or one of its columns.
 
     A renamed model or field that keeps its table or column has a name set explicitly.
     """
+    operation = info.operation
+    if isinstance(operation, ops.AlterField) and info.model == constraint.model:
+        column = get_column(operation.name, operation.field)
+        return constraint.columns.get(operation.name, column) != column
     if info.renamed is None or info.renamed.new.model != constraint.model:
         return False
     name = info.renamed.new.name
@@ -273,11 +267,7 @@ def _get_index_name(operation: object) -> str | None:
 
 
 def _find_lost_fields(info: OperationInfo) -> set[str]:
-    """Return the fields that an operation removes, fills, or makes unindexable."""
-    operation = info.operation
-    if isinstance(operation, ops.AlterField):
-        is_large = isinstance(operation.field, BinaryField | JSONField | TextField)
-        return {operation.name} if is_large else set()
+    """Return the fields that an operation removes or fills."""
     return {info.dropped.name} if info.dropped else _find_filled_fields(info)
 
 

@@ -238,6 +238,40 @@ def test_field_is_altered_in_a_way_that_the_old_constraint_would_reject(
     books.assert_same_as_django()
 
 
+def test_new_constraint_waits_for_the_change_that_makes_it_valid(books: Books) -> None:
+    books.deploy(
+        options={"unique_together": {("title", "pages")}}, pages=IntegerField()
+    )
+    books.insert(title="Emma", pages=474)
+    books.insert(title="EMMA", pages=475)
+    books.add(
+        migrations.AlterUniqueTogether("book", set()),
+        migrations.AlterField("book", "title", char(db_collation="utf8mb4_bin")),
+        migrations.AlterUniqueTogether("book", {("title",)}),
+    )
+
+    with duplicating():
+        migrate()
+
+    assert column("title") == ["Emma", "EMMA"]
+    books.assert_same_as_django()
+
+
+def test_resuming_after_a_column_is_renamed_leaves_no_old_index(books: Books) -> None:
+    books.deploy(options={"unique_together": {("title",)}}, pages=IntegerField())
+    books.add(
+        migrations.AlterUniqueTogether("book", set()),
+        migrations.AlterField("book", "title", char(db_column="name")),
+        migrations.AlterUniqueTogether("book", {("title", "pages")}),
+    )
+    with before_statement("ALTER.* ADD CONSTRAINT", cancel):
+        run("migrate", status=1)
+
+    migrate()
+
+    assert list(find_unique_indexes().values()) == ["name,pages"]
+
+
 def test_renamed_column_is_refused_until_it_has_its_own_migration(books: Books) -> None:
     """The old index can't be looked up by a name that its column doesn't have yet."""
     books.deploy(

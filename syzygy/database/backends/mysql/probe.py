@@ -105,24 +105,21 @@ class Prober:
         """
         if not _can_try(statement.sql):
             raise errors.CannotProbe("it may affect more than the copy")
+        earlier_statements = _get_earlier_statements(statement.table, forecast)
         table = forecast.get_current_name(statement.table)
         try:
             definition = self._get_first_definition(table, forecast)
             instant_changes = self._count_instant_changes_left(table)
-            for planned in [
-                *_get_earlier_statements(statement.table, forecast),
-                statement,
-            ]:
+            for planned in [*earlier_statements, statement]:
                 result = self._try_once(definition, planned)
                 definition = result.definition
-                if result.answer is Algorithm.INSTANT and planned.matches(
-                    _CHANGES_COLUMNS
-                ):
+                is_instant = result.answer is Algorithm.INSTANT
+                if is_instant and planned.matches(_CHANGES_COLUMNS):
                     instant_changes -= 1
                 if instant_changes < 0:
                     result = replace(result, answer=Algorithm.INPLACE, is_rebuilt=True)
                 if result.may_lose_rows and result.answer is not Algorithm.INSTANT:
-                    instant_changes = self._get_instant_limit()
+                    instant_changes = self._get_instant_limit()  # A copy resets it.
         except DatabaseError as error:
             if errors.is_cancellation(error):
                 raise
