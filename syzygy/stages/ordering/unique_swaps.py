@@ -15,7 +15,12 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import BaseConstraint, BinaryField, Field, JSONField, TextField
 
 from syzygy.analysis.constraints import Constraint
-from syzygy.analysis.fields import get_column, get_default_table, has_db_index
+from syzygy.analysis.fields import (
+    get_collation,
+    get_column,
+    get_default_table,
+    has_db_index,
+)
 from syzygy.analysis.operation_info import OperationInfo, analyze, analyze_migration
 from syzygy.stages.ordering.replaced_constraints import ConstraintChange, Replacement
 from syzygy.utils import provenance
@@ -98,9 +103,10 @@ class UniqueSwap:
         for (name, field), new in product(self._altered_fields, self.new):
             if name not in new.columns:
                 continue
-            # The field may only now become indexable. Or, when the migration is
-            # unapplied, its NULLs may be replaced.
-            if name not in _get_fields(self.old) or (field.null and name in required):
+            if name not in _get_fields(self.old):
+                return False  # The field may only now become indexable.
+            # Unapplying the operation could make different values equal.
+            if get_collation(field) or (field.null and name in required):
                 return False
         return self._can_span(self.new, self.old, _find_gained_fields)
 

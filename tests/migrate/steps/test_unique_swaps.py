@@ -256,6 +256,11 @@ def test_new_constraint_waits_for_the_change_that_makes_it_valid(books: Books) -
     assert column("title") == ["Emma", "EMMA"]
     books.assert_same_as_django()
 
+    with duplicating():
+        migrate("shop", "0001")
+
+    assert column("title") == ["Emma", "EMMA"]
+
 
 def test_resuming_after_a_column_is_renamed_leaves_no_old_index(books: Books) -> None:
     books.deploy(options={"unique_together": {("title",)}}, pages=IntegerField())
