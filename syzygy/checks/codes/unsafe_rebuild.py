@@ -24,23 +24,20 @@ If your vendor has fixed MySQL bug 115608 in your version, add
 
 from collections.abc import Iterator
 
-from syzygy.analysis.operation_info import OperationInfo
-from syzygy.analysis.sql.text import parse, unquote
 from syzygy.checks.base.check import Tag, deployment_check
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import add_locations
 from syzygy.checks.base.inputs import CheckedDeployment
 from syzygy.database.backends import get_backend
-from syzygy.database.backends.base import Backend
-from syzygy.database.backends.mysql import online, probe_fallback, rebuilds
 from syzygy.diagnostics.codes import UNSAFE_REBUILD
 from syzygy.utils.output import format_names
 
 # The headline is in diagnostics/codes.py, along with the code, which "migrate" reads.
 
 _FIX = (
-    f"{rebuilds.UPGRADE} Otherwise, use a plain ALTER TABLE without ALGORITHM or LOCK, "
-    "which may copy the table and block writes to it.",
+    "Upgrade the server to MySQL 8.0.41, 8.4.4, 9.2, or later. Otherwise, use a plain "
+    "ALTER TABLE without ALGORITHM or LOCK, which may copy the table and block writes "
+    "to it.",
     f'If your vendor has fixed the bug, add "# syzygy: ignore[{UNSAFE_REBUILD}]" above '
     "the operation.",
 )
@@ -51,31 +48,16 @@ _FIX = (
 @deployment_check(Tag.STOPS_DEPLOY)
 def report_unsafe_rebuilds(deployment: CheckedDeployment) -> Iterator[Finding]:
     """Yield an error for each ``RunSQL`` that could lose rows if it ran as written."""
-    if deployment.connection.vendor != "mysql":
-        return
-    backend = get_backend(deployment.connection)
+    analyzer = get_backend(deployment.connection).analyzer
     for judged in deployment.checked:
-        migration = judged.migration
         for position, item in enumerate(judged.operations):
-            if tables := set(_find_rebuilt_tables(backend, item.info)):
+            tables = {
+                table
+                for nested in item.info.running_operations
+                for table in analyzer.find_unsafe_rebuilds(nested.sql)
+            }
+            if tables:
                 names = format_names(sorted(tables))
                 reason = f"It would rebuild {names} in place (MySQL bug 115608)."
                 finding = Finding(reason, _FIX, is_error=True, code=UNSAFE_REBUILD)
-                yield from add_locations([finding], migration, position)
-
-
-def _find_rebuilt_tables(backend: Backend, info: OperationInfo) -> Iterator[str]:
-    """Yield the existing tables that only overruling the SQL could protect."""
-    for nested in info.running_operations:
-        for statement in parse(nested.sql, "mysql"):
-            sql, table = statement.sql, unquote(statement.table)
-            if online.takes_algorithm(sql):
-                continue
-            if not rebuilds.may_lose_rows(backend, sql, if_unknown=False):
-                continue
-            # With only a LOCK clause, the server prefers an instant change too.
-            may_be_instant = not statement.search(r"\bALGORITHM( ?= ?| )INPLACE\b")
-            if may_be_instant and probe_fallback.is_instant(backend, sql, table):
-                continue
-            if backend.catalog.table_exists(table):
-                yield table
+                yield from add_locations([finding], judged.migration, position)

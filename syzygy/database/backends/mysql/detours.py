@@ -1,9 +1,11 @@
 """Predict what ``rebuilds.py`` will do with a statement, for the plan."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from syzygy.analysis.sql.text import parse
+from syzygy.analysis.sql.text import SQL, parse, unquote
 from syzygy.database.backends import errors
+from syzygy.database.backends.base import Backend
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.mysql import online, probe, probe_fallback, rebuilds
 from syzygy.database.backends.mysql.online import Algorithm
@@ -91,3 +93,19 @@ def get_sql(prober: Prober, script: Statement, forecast: Forecast) -> str | None
         if statement is not script:
             forecast.add(statement)
     return "; ".join(sent) if has_detour else None
+
+
+def find_overruled(backend: Backend, script: SQL) -> Iterator[str]:
+    """Yield the existing tables that only overruling a ``RunSQL`` could protect."""
+    for statement in parse(script, "mysql"):
+        sql, table = statement.sql, unquote(statement.table)
+        if not rebuilds.may_lose_rows(backend, sql, if_unknown=False):
+            continue
+        if online.takes_algorithm(sql):
+            continue
+        # With only a LOCK clause, the server prefers an instant change too.
+        may_be_instant = not statement.search(r"\bALGORITHM( ?= ?| )INPLACE\b")
+        if may_be_instant and probe_fallback.is_instant(backend, sql, table):
+            continue
+        if backend.catalog.table_exists(table):
+            yield table
