@@ -73,11 +73,9 @@ class IndexSwaps:
 
         Django looks at them, for example to see whether a foreign key needs an index.
         """
+        hidden = {item.name for item in self.displaced if item.table == f"`{table}`"}
         return {
             name: constraint
             for name, constraint in read().items()
-            if not any(
-                (change.table, change.name) == (f"`{table}`", f"`{name}`")
-                for change in self.displaced
-            )
+            if f"`{name}`" not in hidden
         }

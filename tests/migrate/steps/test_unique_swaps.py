@@ -8,7 +8,13 @@ import pytest
 from django.core.management import CommandError
 from django.db import connection, connections, migrations
 from django.db.migrations.executor import MigrationExecutor
-from django.db.models import BigAutoField, IntegerField, TextField, UniqueConstraint
+from django.db.models import (
+    BigAutoField,
+    BigIntegerField,
+    IntegerField,
+    TextField,
+    UniqueConstraint,
+)
 from django.db.models.functions import Lower
 
 from syzygy import Stage, conf
@@ -521,13 +527,41 @@ def test_replacing_the_column_too_is_refused_until_the_new_one_comes_first(
     addition = migrations.AddConstraint("book", unique("title", "volume", name="new"))
     books.add(removal, to_text, new_field, addition, stage=Stage.PRE_DEPLOY)
 
-    assert "Add the new field and the new constraint first" in refusal()
+    assert "Add the new constraint first" in refusal()
 
     books.correct(new_field, addition, removal, to_text, stage=Stage.PRE_DEPLOY)
     with duplicating("title, isbn"):
         migrate("--pre-deploy")
 
     assert column("title") == ["Emma"]
+
+
+def test_altering_both_columns_is_refused_without_advice_to_remove_one(
+    books: Books,
+) -> None:
+    books.deploy(
+        options={"constraints": [unique("title", "isbn", name="old")]},
+        isbn=char(),
+        code=IntegerField(),
+    )
+    books.insert(title="Emma", isbn="1", code=7)
+    removal = migrations.RemoveConstraint("book", "old")
+    to_text = migrations.AlterField("book", "isbn", TextField())
+    widening = migrations.AlterField("book", "code", BigIntegerField())
+    addition = migrations.AddConstraint("book", unique("title", "code", name="new"))
+    books.add(removal, to_text, widening, addition, stage=Stage.PRE_DEPLOY)
+
+    assert (
+        "Add the new constraint first, under a name of its own, along with any "
+        "operations that it needs. Then remove"
+    ) in " ".join(refusal().split())
+
+    books.correct(widening, addition, removal, to_text, stage=Stage.PRE_DEPLOY)
+    with duplicating("title, isbn, code"):
+        migrate("--pre-deploy")
+
+    assert query("SELECT title, isbn, code FROM shop_book") == [("Emma", "1", 7)]
+    assert find_unique_indexes() == {"new": "title,code"}
 
 
 def test_gap_in_a_third_party_app_is_refused_until_a_setting_accepts_it(
