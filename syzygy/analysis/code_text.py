@@ -34,6 +34,12 @@ _CHANGING_SCHEMA = {
     "execute",
     "remove_field",
 }
+# The names of functions and modules that generate random values.
+_RANDOM = re.compile(
+    r"random|^rand(int|range|bytes)|^secrets$|^token_(hex|bytes|urlsafe)"
+    r"|uuid[14678]|shortuuid|ulid|nanoid|(generate|make|new)_?(\w+_)?(key|secret|token)",
+    re.IGNORECASE,
+)
 
 
 @dataclass
@@ -79,6 +85,11 @@ def read_names(function: object) -> set[str]:
 def may_change_schema(function: object) -> bool:
     """Return whether a ``RunPython`` function may run SQL or edit the schema."""
     return not _CHANGING_SCHEMA.isdisjoint(read_names(function))
+
+
+def is_random(default: object) -> bool:
+    """Return whether a field's default is a function that looks meant to be random."""
+    return callable(default) and any(map(_RANDOM.search, read_names(default)))
 
 
 def read_words(operation: Operation) -> set[str]:
