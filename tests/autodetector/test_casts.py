@@ -425,3 +425,21 @@ def test_converted_field_does_not_take_the_name_of_a_removed_field(
     migrate("--rollback-to", old_release())
     assert column("a") == [1]
     assert schema() == schema("other")
+
+
+def test_converted_field_does_not_take_the_name_of_a_renamed_field(
+    books: Books,
+) -> None:
+    books.deploy("'Emma', 1, 9", a=models.IntegerField(), was=models.IntegerField())
+    state = MigrationLoader(None).project_state()
+    fields = state.models["shop", "book"].fields
+    fields["a"] = char(default="", db_column="b")
+    del fields["was"]
+    fields["a_before"] = models.IntegerField(db_column="was")
+
+    make(books.project, state)
+    roll_out()
+
+    assert (column("b"), column("was")) == (["1"], [9])
+    final_state = MigrationLoader(None).project_state()
+    assert "a_before" in final_state.models["shop", "book"].fields

@@ -97,6 +97,7 @@ def read_examples(code: str) -> dict[str, list[str]]:
 # A new migration file isn't enough to trigger these codes.
 NEED_MORE_THAN_A_FILE = {
     "edited-migration",
+    "fired-trigger",
     "lossy-conversion",
     "unsafe-rebuild",
     "missed-rows",

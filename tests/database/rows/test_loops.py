@@ -1165,3 +1165,49 @@ def test_duplicates_can_be_deleted_as_advised(books: Books) -> None:
     for_each_batch(manager.filter(pk__in=keys), lambda batch: batch.delete())
 
     assert column("id") == [1, 3]
+
+
+@pytest.mark.parametrize(
+    ("read", "expected"),
+    [
+        (
+            lambda batch: batch.values_list("shelf").annotate(Count("pk")),
+            [[(1, 4)], [(1, 2)]],
+        ),
+        (
+            lambda batch: batch.values_list(F("copies") + 7).annotate(Count("pk")),
+            [[(7, 4)], [(7, 2)]],
+        ),
+        (lambda batch: batch.values_list("title").distinct(), [[("Emma",)]] * 2),
+        (lambda batch: [batch.values("title").distinct().count()], [[1], [1]]),
+        (
+            lambda batch: [batch.values_list("title").distinct().last()],
+            [[("Emma",)]] * 2,
+        ),
+    ],
+)
+def test_batch_is_grouped_without_its_order(
+    six_books: Any, read: Callable[[Any], Any], expected: list[Any]
+) -> None:
+    groups = []
+
+    def read_and_finish(batch: Any) -> None:
+        groups.append(list(read(batch)))
+        batch.update(is_done=True)
+
+    for_each_batch(six_books.filter(is_done=False), read_and_finish)
+
+    assert groups == expected
+
+
+def test_annotated_batch_keeps_its_order(six_books: Any) -> None:
+    keys = []
+
+    def read_and_finish(batch: Any) -> None:
+        annotated = batch.annotate(notes=Count("note")).distinct()
+        keys.append(get_keys(annotated.reverse()))
+        batch.update(is_done=True)
+
+    for_each_batch(six_books.filter(is_done=False), read_and_finish)
+
+    assert keys == [[4, 3, 2, 1], [6, 5]]

@@ -6,9 +6,16 @@ django-tenants, a tenant's search path also includes the public schema, which ha
 own functions with the same names.
 """
 
+import re
 from collections.abc import Iterator
 
-from syzygy.database.backends.base import Backend, Remedy, SyncedSide, Triggers
+from syzygy.database.backends.base import (
+    CHANGES_NEW_ROW,
+    Backend,
+    Remedy,
+    SyncedSide,
+    Triggers,
+)
 from syzygy.database.backends.postgresql import privileges
 from syzygy.database.backends.postgresql.tenant_schemas import find_history_schema
 
@@ -69,6 +76,22 @@ _FIND_CODE = """
     SELECT tgname, prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
     WHERE tgrelid = to_regclass(%s) AND tgtype & 19 = 19 AND tgenabled <> 'D'
 """
+# Find the triggers that fire for any UPDATE (16) of a table or its partitions, and not
+# just for certain columns. The source is NULL for a BEFORE (2) trigger in a language
+# other than PL/pgSQL. Built-in functions are left out, since they enforce foreign keys,
+# skip redundant updates, or recompute a search vector.
+_FIND_UPDATE_TRIGGERS = """
+    SELECT tgname, CASE WHEN lanname = 'plpgsql' OR tgtype & 2 = 0 THEN prosrc END
+    FROM pg_trigger
+    JOIN pg_proc ON pg_proc.oid = tgfoid
+    JOIN pg_language ON pg_language.oid = prolang
+    WHERE to_regclass(%s) IN (
+        SELECT tgrelid UNION SELECT relid FROM pg_partition_ancestors(tgrelid)
+    )
+    AND tgtype & 16 = 16 AND tgattr = '' AND tgenabled IN ('O', 'A')
+    AND lanname <> 'internal'
+    ORDER BY tgname
+"""
 # Check the privileges needed to create a trigger and its function. The table and schema
 # checks return NULL if the table or schema doesn't exist.
 _FIND_TRIGGER_PRIVILEGES = """
@@ -93,6 +116,18 @@ class PostgreSQLTriggers(Triggers):
 
     def read_code(self, table: str) -> dict[str, str]:
         return dict(self.backend.query_rows(_FIND_CODE, self.quote(table)))
+
+    def find_changing(self, table: str) -> list[str]:
+        triggers = dict(
+            self.backend.query_rows(_FIND_UPDATE_TRIGGERS, self.quote(table))
+        )
+        readable = {name: code for name, code in triggers.items() if code is not None}
+        unreadable = [name for name in triggers if name not in readable]
+        name = re.escape(self.backend.unquote(table))
+        updates_table = rf'\bUPDATE\s+(ONLY\s+)?(\S+\.)?"?{name}"?\s'
+        returns_other_row = r"\bRETURN\s+(?!COALESCE\b)\w+\s*\("
+        pattern = f"{CHANGES_NEW_ROW}|{updates_table}|{returns_other_row}"
+        return [*unreadable, *self._find_matching(readable, pattern)]
 
     def find_missing_privilege(self, table: str) -> str | None:
         table = self.quote(table)
