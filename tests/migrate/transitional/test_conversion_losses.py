@@ -1,10 +1,11 @@
 """A conversion doesn't drop, abandon, or overwrite values without being told to."""
 
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from django.db import migrations
-from django.db.models import F, IntegerField
+from django.db.models import F, IntegerField, UUIDField
 from django.db.models.functions import Cast
 
 from syzygy import Stage
@@ -268,7 +269,7 @@ def create_stamping_trigger(event: str = "UPDATE", condition: str = "1 = 1") -> 
         execute(statement)
 
 
-def get_stamping_trigger_sql(event: str, condition: str) -> list[str]:
+def get_stamping_trigger_sql(event: str, condition: str) -> list[Any]:
     if VENDOR == "sqlite":
         return [
             f"CREATE TRIGGER stamp AFTER {event} ON shop_book WHEN {condition} BEGIN "
@@ -310,6 +311,22 @@ def test_conversion_that_would_fire_a_trigger_is_refused(
     assert find_codes(output, "error") == ["fired-trigger"]
     assert "number" not in books.column_names()
     assert column("edited") == [2020]
+
+
+def test_new_unique_field_needs_a_trigger_that_skips_its_backfill(books: Books) -> None:
+    books.deploy("'Emma', 2020", "'Persuasion', 2020", edited=IntegerField())
+    create_stamping_trigger(condition="NEW.title <> OLD.title")
+    add_key = migrations.AddField("Book", "key", UUIDField(default=uuid4, unique=True))
+    books.add(add_key)
+
+    with refused_with("fired-trigger"):
+        migrate("--pre-deploy")
+    assert applied() == ["0001"]
+
+    books.correct(add_key, ignore="fired-trigger")
+    roll_out()
+
+    assert column("edited") == [2020, 2020]
 
 
 def test_changed_trigger_only_stamps_the_rows_that_a_release_updates(
