@@ -44,8 +44,10 @@ def deploy_models(books: Books, *, old: Any) -> ProjectState:
 
 
 def makemigrations_replacing_old(books: Books, state: ProjectState, *, new: Any) -> str:
-    """Replace ``Book.old`` with ``Book.new``, and run ``makemigrations``."""
-    return make(books.project, changed(state, {"Book.old": None, "Book.new": new}))
+    """Replace ``Book.old`` with ``Book.new``, and deny that it's a rename if asked."""
+    books.monkeypatch.setattr("builtins.input", lambda *args: "n")
+    models = changed(state, {"Book.old": None, "Book.new": new})
+    return make(books.project, models, interactive=True)
 
 
 def delete_listed_migrations(books: Books, warning: str) -> None:
