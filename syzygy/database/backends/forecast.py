@@ -103,6 +103,19 @@ class Forecast:
         planned = self.get_statements(table)
         return any(name in statement.sql for statement in planned)
 
+    def drops_default(self, table: str, quoted_column: str) -> bool:
+        """Return whether a column loses its current default to a planned statement."""
+        column = re.escape(quoted_column)
+        # SQLite alters a table by copying it to a new one.
+        for statement in self.get_statements(f"new__{table}"):
+            has_default = re.search(rf"{column} [^,]*\bDEFAULT\b", statement.sql)
+            if statement.sql.startswith("CREATE TABLE") and not has_default:
+                return True
+        clauses = ["{} DROP DEFAULT", "MODIFY {}", "DROP COLUMN {}", "RENAME COLUMN {}"]
+        return any(
+            self.mentions(table, clause.format(quoted_column)) for clause in clauses
+        )
+
     def creates(self, table: str) -> bool:
         """Return whether a planned statement creates a table."""
         planned = self.get_statements(table)
