@@ -8,6 +8,7 @@ kind of problem:
 - ``newer_release.py``: the code was rolled back, but the database wasn't.
 - ``restores.py``: the tables don't match the journal, for example after a restore.
 - ``rewritten_history.py``: the migration files don't match the journal.
+- ``squashes.py``: a squash is half applied, and its remaining files are gone.
 
 The checks for a rollback are in ``migrate/planning/rollback/``, and long locks are
 refused in ``migrate/execution/long_locks.py``.
