@@ -326,8 +326,8 @@ class Developer:
     def _create_field(
         self, model: Model, class_name: str, target: Model | None = None
     ) -> Field:
-        # Each field has its own verbose_name, so that removing one field and adding
-        # another never looks like a rename.
+        # Each field has its own verbose_name, so that Django never takes removing one
+        # field and adding another for a rename.
         name = self._make_name("field")
         field = Field(name, class_name, {"verbose_name": name}, target)
         if target:

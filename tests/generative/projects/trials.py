@@ -33,6 +33,7 @@ from tests.generative.simulator.commands import (
     Command,
     Report,
     Status,
+    is_renamed,
     report_error,
     run_command,
 )
@@ -98,7 +99,7 @@ class Trial(ABC):
 
     @abstractmethod
     def execute(self, checkout: Checkout, arguments: list[str]) -> Report:
-        """Run a management command, and answer yes if it asks about a rename."""
+        """Run a management command, and confirm the renames that were intended."""
 
     def manage(self, checkout: Checkout, *arguments: str) -> str:
         """Run a command that has to succeed, and return its output."""
@@ -160,7 +161,7 @@ class QuickTrial(Trial):
         output = io.StringIO()
         confirming_renames = mock.patch.multiple(
             MigrationQuestioner,
-            ask_rename=lambda *question: True,
+            ask_rename=is_renamed,
             ask_rename_model=lambda *question: True,
         )
         try:

@@ -289,9 +289,15 @@ def _set_up_project(command: Command) -> None:
         override_settings(INSTALLED_APPS=["syzygy", *command.app_labels]).enable()
     mock.patch.multiple(
         MigrationQuestioner,
-        ask_rename=lambda *question: command.confirms_renames,
+        ask_rename=lambda *question: command.confirms_renames and is_renamed(*question),
         ask_rename_model=lambda *question: command.confirms_renames,
     ).start()
+
+
+def is_renamed(*question: Any) -> bool:
+    """Answer ``ask_rename()``: a generated rename always keeps its column or table."""
+    *_, field = question
+    return bool(field.db_column or getattr(field, "db_table", None))
 
 
 def _make_killer(kill_at: int, folder: Path) -> Callable[..., Any]:
