@@ -267,7 +267,7 @@ def deploy_tag_on_a_customer(releases: Releases) -> None:
     evaluate(releases.old, "Tag.objects.create(target=Customer.objects.get(pk=1))")
 
 
-def test_model_that_moves_to_another_app_loses_its_generic_relations(
+def test_move_to_another_app_is_rejected_because_it_loses_generic_relations(
     releases: Releases,
 ) -> None:
     new = releases.new
@@ -276,6 +276,15 @@ def test_model_that_moves_to_another_app_loses_its_generic_relations(
     # The page's settings replace the list of apps.
     apps = 'INSTALLED_APPS += ["django.contrib.contenttypes", "tags"]'
     new.write("config/settings.py", apps)
+
+    output, status = new.run("python manage.py migrate --pre-deploy")
+
+    assert status == 1
+    assert "error[rename-content-type]" in output
+
+    path = new.folder / "shop/migrations/0002_move_customer.py"
+    comment = "    # syzygy: ignore[rename-content-type]\n    operations = ["
+    path.write_text(path.read_text().replace("    operations = [", comment, 1))
     succeed(new, "migrate --pre-deploy")
     succeed(new, "migrate")
 

@@ -1,4 +1,4 @@
-"""The warnings in ``docs/limits.rst`` describe what really happens."""
+"""The limits in ``docs/limits.rst``, and the losses that users accept, are real."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def test_rows_of_the_old_release_share_a_callable_default_unless_it_is_unique(
 ) -> None:
     books.deploy()
     field = char(64, default=secrets.token_hex, unique=is_unique)
-    books.add(migrations.AddField("Book", "token", field))
+    acceptance = {} if is_unique else {"ignore": "shared-default"}
+    books.add(migrations.AddField("Book", "token", field), **acceptance)
 
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('a'), ('b'), ('c')")
@@ -41,7 +42,8 @@ def test_old_release_truncates_the_items_of_a_widened_array(books: Books) -> Non
     from django.contrib.postgres.fields import ArrayField
 
     books.deploy(tags=ArrayField(char(3)))
-    books.add(migrations.AlterField("Book", "tags", ArrayField(char(10))))
+    widening = migrations.AlterField("Book", "tags", ArrayField(char(10)))
+    books.add(widening, ignore="longer-array-items")
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, tags) VALUES ('a', '{abcdefgh}')")
 

@@ -71,7 +71,7 @@ def prepare_release_replacing_phone_with_email(
     new_model = dedent("""
         class Customer(models.Model):
             name = models.CharField(max_length=100)
-            email = models.CharField(max_length=20, default="")
+            email = models.EmailField(default="")
     """)
     shop.write("shop/models.py", new_model)
     if labels:
