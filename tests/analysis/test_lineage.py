@@ -23,6 +23,7 @@ from django.db.models import (
     Value,
 )
 
+from syzygy import Stage
 from syzygy.operations import Backfill, ConvertFields
 from tests.support.books import Books
 from tests.support.commands import migrate, refusal, roll_out, run
@@ -388,7 +389,7 @@ def test_rows_that_a_data_migration_missed_are_reported(
     books.add(
         migrations.AddField("book", "size", IntegerField(db_column="size", default=0))
     )
-    books.add(migrations.RunPython(copy_n_to_size))
+    books.add(migrations.RunPython(copy_n_to_size), stage=Stage.PRE_DEPLOY)
     add_rename_migration(books, rename)
 
     migrate("--pre-deploy")

@@ -21,6 +21,7 @@ from tests.support.diagnostics import (
     find_queries,
     find_warnings,
 )
+from tests.support.fields import refer
 from tests.support.sources import write
 from tests.support.terminal import run_in_terminal
 
@@ -147,9 +148,10 @@ def test_other_formats_have_the_headline_and_ignore_the_terminal(
 
 
 def test_colors_can_be_forced_into_a_log(books: Books) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=None)
-    books.add(migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql=""))
+    books.deploy()
+    books.add(
+        migrations.RunSQL("CREATE VIEW titles AS SELECT title FROM shop_book", "")
+    )
     log = StringIO()
 
     call_command("check_migrations", "--force-color", stdout=log)
@@ -162,7 +164,7 @@ def test_colors_can_be_forced_into_a_log(books: Books) -> None:
 @pytest.mark.parametrize(
     "operation",
     [
-        migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql=""),
+        migrations.AddField("book", "sequel", refer("shop.Book", null=True)),
         migrations.AlterField("book", "pages", IntegerField(null=False)),
     ],
     ids=["warning-with-a-code", "warning-without-a-code"],
@@ -184,9 +186,8 @@ def test_plan_and_deployment_print_the_same_warning(
 
 
 def test_suggested_comment_silences_a_warning(books: Books) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=None)
-    operation = 'migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql="")'
+    books.deploy()
+    operation = 'migrations.RunSQL("CREATE VIEW one AS SELECT 1 AS n", "")'
     write(books, 2, operation)
     output = run("check_migrations")
     [template] = re.findall('To silence a warning, add "(.+)"', output)
@@ -205,9 +206,8 @@ def test_either_suggested_stage_resolves_the_warning(books: Books, choice: int) 
 
     Paste one of them into the migration, and neither command has anything to report.
     """
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=None)
-    operation = 'migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql="")'
+    books.deploy()
+    operation = 'migrations.RunSQL("CREATE VIEW one AS SELECT 1 AS n", "")'
     write(books, 2, operation)
     suggestions = re.findall(r"stage = Stage\.\w+", run("check_migrations"))
 
@@ -242,9 +242,10 @@ def test_warning_describes_an_operation_by_its_function_or_sql(
 def test_reused_command_instance_forgets_its_colors(
     books: Books, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=None)
-    books.add(migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql=""))
+    books.deploy()
+    books.add(
+        migrations.RunSQL("CREATE VIEW titles AS SELECT title FROM shop_book", "")
+    )
     command = load_command_class("syzygy", "check_migrations")
 
     call_command(command, force_color=True)

@@ -24,6 +24,7 @@ from django.db.models import (
 )
 from django.db.models.signals import post_migrate
 
+from syzygy import Stage
 from syzygy.database.rows import batches
 from syzygy.operations import Backfill
 from tests.support.books import Books, create_without_title, rename_by_conversion
@@ -118,7 +119,7 @@ def test_failed_data_migration_gives_its_first_error(
     """
     books.deploy()
     books.insert(title="a")
-    books.add(migrations.RunPython(code))
+    books.add(migrations.RunPython(code), stage=Stage.PRE_DEPLOY)
 
     with pytest.raises(error, match=message):
         migrate("--pre-deploy")

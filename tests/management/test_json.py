@@ -19,6 +19,7 @@ from tests.support.books import Books
 from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import assert_same_diagnostics
 from tests.support.example_shop import find_blocks
+from tests.support.fields import refer
 from tests.support.marks import only_servers
 from tests.support.planned import read_document
 from tests.support.sql import applied, execute
@@ -38,9 +39,9 @@ def run_failing_plan(*arguments: str) -> tuple[str, CommandError]:
         (migrations.AddField("book", "total", IntegerField(null=True)), False),
         (migrations.RemoveField("book", "pages"), False),
         (migrations.AlterField("book", "pages", IntegerField(null=False)), True),
-        (migrations.RunSQL("UPDATE shop_book SET title = title", ""), True),
+        (migrations.AddField("book", "sequel", refer("shop.Book", null=True)), True),
     ],
-    ids=["add", "remove", "disallow-null", "sql"],
+    ids=["add", "remove", "disallow-null", "foreign-key"],
 )
 def test_json_has_the_same_warnings_as_the_text(
     books: Books, operation: Any, has_warning: bool
@@ -96,6 +97,7 @@ def test_json_plan_warns_about_rows_that_a_data_migration_missed(books: Books) -
     books.add(
         migrations.AddField("book", "total", IntegerField(default=0)),
         migrations.RunSQL("UPDATE shop_book SET total = 1", reverse_sql=""),
+        stage=Stage.PRE_DEPLOY,
     )
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
@@ -178,7 +180,8 @@ def test_plan_reports_an_error_without_a_code_as_json(
     settings.MIGRATION_RELEASE = "v1"
     migrate()
     settings.MIGRATION_RELEASE = "v2"
-    books.add(migrations.RunSQL("UPDATE shop_book SET title = title"))  # Irreversible.
+    irreversible = migrations.RunSQL("UPDATE shop_book SET title = title")
+    books.add(irreversible, stage=Stage.PRE_DEPLOY)
     roll_out()
 
     output, error = run_failing_plan(*arguments, "--format=json")
@@ -196,7 +199,7 @@ def test_plan_reports_an_error_without_a_code_as_json(
     [
         (migrations.AddField("book", "total", IntegerField(null=True)), False),
         (migrations.RemoveField("book", "pages"), True),
-        (migrations.RunSQL("UPDATE shop_book SET title = title", ""), True),
+        (migrations.AddField("book", "sequel", refer("shop.Book", null=True)), True),
         (migrations.RenameField("book", "title", "name"), True),
     ],
     ids=["harmless", "postponed drop", "warning", "refused"],

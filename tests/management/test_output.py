@@ -232,7 +232,7 @@ def test_postponed_operation_is_only_marked_in_the_database_it_runs_in(
     """The "other" database records the migrations, but doesn't have the table."""
     settings.DATABASE_ROUTERS = [OnlyDefaultDatabaseRouter()]
     books.deploy(code=char())
-    books.add(operation, stage=Stage.POST_DEPLOY)
+    books.add(operation, stage=Stage.POST_DEPLOY, ignore="emptied-table")
 
     with_table = migrate("--pre-deploy", "--plan")
     without_table = migrate("--pre-deploy", "--plan", "--database", "other")

@@ -85,6 +85,7 @@ def test_files_mail_and_tasks_are_not_real(
         books,
         2,
         "migrations.RunPython(code, migrations.RunPython.noop)",
+        attributes="stage = Stage.PRE_DEPLOY",
         head=CODE_THAT_USES_FILES_MAIL_AND_TASKS,
     )
 
@@ -133,6 +134,7 @@ def test_callable_storage_and_location_are_not_real(
         books,
         2,
         f"{add}, migrations.RunPython(code, migrations.RunPython.noop)",
+        attributes="stage = Stage.PRE_DEPLOY",
         head=head,
     )
 

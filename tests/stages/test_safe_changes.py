@@ -448,6 +448,7 @@ def test_weaker_unique_together_can_share_a_post_deploy_migration(books: Books) 
         migrations.RunSQL("UPDATE shop_book SET n = n", ""),
         migrations.AlterUniqueTogether("Book", {("title", "n")}),
         migrations.RemoveField("Book", "code"),
+        ignore="undeclared-stage",
     )
     books.project.accept_gaps()
 

@@ -65,7 +65,7 @@ def test_python_that_creates_a_trigger_again_runs_ahead_of_a_postponed_copy(
     execute(CREATE_TRIGGER_SHOUT)
     has_title = CheckConstraint(condition=~Q(title=""), name="has_title")
     books.add(migrations.AddConstraint("Book", has_title))
-    books.add(migrations.RunPython(create_trigger_shout))
+    books.add(migrations.RunPython(create_trigger_shout), ignore="runs-ahead")
 
     migrate("--pre-deploy")
     output = migrate()
@@ -100,7 +100,7 @@ def test_trigger_does_not_outlive_an_indexed_column_that_it_reads(
     books.execute_in_both(
         "CREATE TRIGGER reads_slug AFTER INSERT ON shop_book BEGIN SELECT NEW.slug; END"
     )
-    books.add(migrations.RemoveField("Book", "slug"))
+    books.add(migrations.RemoveField("Book", "slug"), ignore="table-copy")
 
     migrate(*first_step)
     migrate()
@@ -146,7 +146,10 @@ def test_lost_trigger_is_named_once(books: Books, first_step: list[str]) -> None
     books.deploy("'Emma'")
     execute(CREATE_TRIGGER_SHOUT)
     books.add(LENGTHEN_TITLE)
-    books.add(migrations.AddField("Book", "pages", IntegerField(default=1)))
+    books.add(
+        migrations.AddField("Book", "pages", IntegerField(default=1)),
+        ignore="table-copy",
+    )
 
     [warning] = find_warnings(migrate(*first_step))
 

@@ -261,6 +261,7 @@ def test_change_that_was_only_intended_is_still_made(
         migrations.AlterField("Book", "title", char(null=True)),
         name="title",
         stage=Stage.POST_DEPLOY,
+        ignore="table-copy",
     )
     forge_entry(
         EntryKind.DROPPED_NOT_NULL, "title", status="intended", migration="0003_title"

@@ -14,6 +14,7 @@ from django.db import connection, migrations
 from django.db.models import IntegerField
 from django.db.models.signals import post_migrate
 
+from syzygy import Stage
 from tests.support.books import Books
 from tests.support.commands import migrate
 from tests.support.interference import before, press_ctrl_c
@@ -56,11 +57,13 @@ def test_lost_receiver_is_named_and_can_be_connected_again(
     """
     books.deploy()
     books.insert(title="a")
-    books.add(migrations.RunPython(connect_post_migrate_receiver), name="connect")
+    connect = migrations.RunPython(connect_post_migrate_receiver)
+    books.add(connect, name="connect", stage=Stage.PRE_DEPLOY)
     books.add(
         migrations.RunSQL(
             "UPDATE shop_book SET title = title WHERE id IN (SELECT n FROM missing)"
-        )
+        ),
+        stage=Stage.PRE_DEPLOY,
     )
 
     message = migrate_and_fail(*arguments)
@@ -73,7 +76,7 @@ def test_lost_receiver_is_named_and_can_be_connected_again(
     migrate(*arguments)
     assert column("title") == ["a"]
 
-    books.add(migrations.RunPython(connect_post_migrate_receiver), name="reconnect")
+    books.add(connect, name="reconnect", stage=Stage.PRE_DEPLOY)
     migrate(*arguments)
     assert column("title") == ["done"]
 

@@ -23,6 +23,7 @@ from django.db.models import (
     UniqueConstraint,
 )
 
+from syzygy import Stage
 from syzygy.operations import Backfill
 from tests.support.books import Books
 from tests.support.commands import migrate, run
@@ -91,7 +92,10 @@ def test_later_database_default_leaves_existing_rows_alone(
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "plan", char(null=True)))
-    books.add(migrations.RunPython(set_null_plans_to_legacy, migrations.RunPython.noop))
+    books.add(
+        migrations.RunPython(set_null_plans_to_legacy, migrations.RunPython.noop),
+        stage=Stage.PRE_DEPLOY,
+    )
     books.add(migrations.AlterField("Book", "plan", char(db_default="trial")))
 
     migrate(*first_step)
@@ -230,7 +234,10 @@ def test_data_migration_does_not_cascade_along_a_field_whose_removal_it_overtake
     """
     deploy_book_on_a_shelf(books, title="a", on_delete=CASCADE)
     books.add(migrations.RemoveField("Book", "shelf"))
-    books.add(migrations.RunPython(delete_all_shelves, migrations.RunPython.noop))
+    books.add(
+        migrations.RunPython(delete_all_shelves, migrations.RunPython.noop),
+        stage=Stage.PRE_DEPLOY,
+    )
 
     migrate("--pre-deploy")
 
@@ -245,7 +252,7 @@ def test_database_does_not_cascade_along_a_removed_field(
 ) -> None:
     """The key's removal is postponed, but deleting the shelf must spare its book."""
     deploy_book_on_a_shelf(books, title="a", on_delete=vars(models)["DB_CASCADE"])
-    books.add(migrations.RemoveField("Book", "shelf"))
+    books.add(migrations.RemoveField("Book", "shelf"), ignore="one-column")
 
     migrate("--pre-deploy")
     execute("DELETE FROM shop_shelf")
@@ -302,10 +309,10 @@ def test_data_migration_finds_the_values_of_a_new_unique_field(
     )
     copy = migrations.RunPython(copy_reference_to_title, migrations.RunPython.noop)
     if is_one_migration:
-        books.add(add, copy)
+        books.add(add, copy, stage=Stage.PRE_DEPLOY)
     else:
         books.add(add)
-        books.add(copy)
+        books.add(copy, stage=Stage.PRE_DEPLOY)
 
     migrate(*first_step)
 

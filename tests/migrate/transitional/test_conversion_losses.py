@@ -317,13 +317,13 @@ def test_new_unique_field_needs_a_trigger_that_skips_its_backfill(books: Books) 
     books.deploy("'Emma', 2020", "'Persuasion', 2020", edited=IntegerField())
     create_stamping_trigger(condition="NEW.title <> OLD.title")
     add_key = migrations.AddField("Book", "key", UUIDField(default=uuid4, unique=True))
-    books.add(add_key)
+    books.add(add_key, ignore="table-copy")  # SQLite loses the trigger.
 
     with refused_with("fired-trigger"):
         migrate("--pre-deploy")
     assert applied() == ["0001"]
 
-    books.correct(add_key, ignore="fired-trigger")
+    books.correct(add_key, ignore="fired-trigger, table-copy")
     roll_out()
 
     assert column("edited") == [2020, 2020]

@@ -538,6 +538,7 @@ def test_value_that_a_trigger_of_the_project_writes_is_converted(
     both = BothReleases(project, {"price": IntegerField()}, rows=[])
     execute(TRIGGER_THAT_MAKES_PRICE_POSITIVE[connection.vendor])
     both.develop(*CONVERT_PRICE_TO_DECIMAL_AMOUNT)
+    project.ignore("table-copy")  # SQLite loses the trigger after the rollout.
 
     migrate("--pre-deploy")
     both.old.create(price=-7)

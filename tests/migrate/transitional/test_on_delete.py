@@ -12,8 +12,8 @@ from django.db import migrations, models
 
 from tests.settings import VENDOR
 from tests.support.books import Books
-from tests.support.commands import migrate, read_status, roll_out, run
-from tests.support.diagnostics import find_warnings, read_warnings
+from tests.support.commands import migrate, read_status, refusal, roll_out, run
+from tests.support.diagnostics import find_diagnostics, find_warnings
 from tests.support.marks import only_postgresql
 from tests.support.relations import create
 from tests.support.rollbacks import old_release
@@ -127,7 +127,11 @@ def test_cascade_through_a_deleted_model_spares_the_rows_that_stay(
     execute("INSERT INTO shop_room (id) VALUES (1)")
     execute("INSERT INTO shop_shelf (id, room_id) VALUES (1, 1)")
     execute("INSERT INTO shop_book (title, shelf_id) VALUES ('Emma', 1)")
-    books.add(migrations.RemoveField("Book", "shelf"), migrations.DeleteModel("Shelf"))
+    books.add(
+        migrations.RemoveField("Book", "shelf"),
+        migrations.DeleteModel("Shelf"),
+        ignore="one-column",
+    )
 
     migrate("--pre-deploy")
     execute("DELETE FROM shop_room")
@@ -136,13 +140,14 @@ def test_cascade_through_a_deleted_model_spares_the_rows_that_stay(
     assert column("title") == ["Emma"]
 
 
-def test_end_of_a_cascade_is_reported(books: Books) -> None:
+def test_end_of_a_cascade_is_refused_until_it_is_accepted(books: Books) -> None:
     deploy_one_book_on_each_of_two_shelves(books, key_to_shelf("DB_CASCADE", null=True))
     books.add(migrations.RemoveField("Book", "shelf"))
 
-    warning = read_warnings(run("check_migrations"), "removed-foreign-key")
-    assert "stop cascading along shop.book.shelf" in warning
+    [error] = find_diagnostics(run("check_migrations", status=1), "error", "one-column")
+    assert "shop.book.shelf is dropped before the rollout" in error
 
+    books.correct(migrations.RemoveField("Book", "shelf"), ignore="one-column")
     migrate("--pre-deploy")
     execute("DELETE FROM shop_shelf WHERE id = 1")
     assert column("shelf_id") == [1, 2]
@@ -156,12 +161,12 @@ def test_cascade_without_a_constraint_is_not_reported(books: Books) -> None:
     assert "no errors or warnings" in run("check_migrations")
 
 
-def test_forgotten_cascade_is_reported_until_it_has_no_constraint(books: Books) -> None:
+def test_forgotten_cascade_is_refused_until_it_has_no_constraint(books: Books) -> None:
     deploy_one_book_on_each_of_two_shelves(books, key_to_shelf("DB_CASCADE", null=True))
     books.add(state_only(migrations.RemoveField("Book", "shelf")))
-    warning = read_warnings(migrate("--pre-deploy", "--plan"), "removed-foreign-key")
-    assert "deletions still cascade" in warning
-    assert "Set db_constraint=False" in warning
+    [error] = find_diagnostics(refusal(), "error", "removed-foreign-key")
+    assert "deletions still cascade" in error
+    assert "Set db_constraint=False" in error
 
     key = key_to_shelf("DB_CASCADE", null=True, db_constraint=False)
     books.correct(migrations.AlterField("Book", "shelf", key))

@@ -603,7 +603,10 @@ def test_data_migration_overtakes_a_removal_from_the_state(
     books.deploy(pages=IntegerField())
     books.insert(title="Emma", pages=474)
     books.add(removal)
-    books.add(migrations.RunSQL("UPDATE shop_book SET title = 'Persuasion'", ""))
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET title = 'Persuasion'", ""),
+        ignore="undeclared-stage",
+    )
 
     migrate("--pre-deploy")
 

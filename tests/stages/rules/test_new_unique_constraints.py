@@ -26,8 +26,8 @@ from syzygy.operations import Backfill
 from syzygy.stages.unsupported import is_unsupported
 from tests.support.books import Books
 from tests.support.changes import develop
-from tests.support.commands import migrate, run
-from tests.support.diagnostics import find_warnings
+from tests.support.commands import migrate, refusal, run
+from tests.support.diagnostics import find_diagnostics, find_warnings
 from tests.support.fields import char, refer
 from tests.support.marks import only_postgresql, only_servers
 from tests.support.rollbacks import old_release
@@ -261,7 +261,7 @@ def test_constraint_stays_behind_the_removal_of_duplicates_as_advised(
 ) -> None:
     """0003 removes duplicates after the rollout, so the constraint has to follow it.
 
-    The warning suggests an ignore comment, which silences it.
+    The error suggests an ignore comment, which silences it.
     """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
@@ -275,8 +275,9 @@ def test_constraint_stays_behind_the_removal_of_duplicates_as_advised(
     write(books, 3, fills, "stage = Stage.POST_DEPLOY")
     write(books, 4, constraint)
 
-    [warning] = find_warnings(run("check_migrations"), "constraint-gap")
-    assert 'current order and add "# syzygy: ignore[constraint-gap]"' in warning
+    [error] = find_diagnostics(refusal(), "error", "constraint-gap")
+    assert "unless a data migration has to remove duplicates first" in error
+    assert "# syzygy: ignore[constraint-gap]" in error
 
     write(books, 4, f"\n# syzygy: ignore[constraint-gap]\n{constraint}")
     assert not find_warnings(run("check_migrations"), "constraint-gap")
@@ -299,9 +300,9 @@ def test_constraint_that_shares_a_migration_with_a_drop_is_moved_as_advised(
     books.add(drop_note, add_constraint)
 
     assert "no issues" in run("check", "--tag=syzygy")
-    for output in (run("check_migrations"), migrate("--pre-deploy", "--plan")):
-        [warning] = find_warnings(output, "constraint-gap")
-        assert "its own migration, right after" in warning
+    for output in (run("check_migrations", status=1), refusal()):
+        [error] = find_diagnostics(output, "error", "constraint-gap")
+        assert "its own migration, right after" in error
 
     # Follow the advice, and add the constraint right after its field.
     books.correct(add_constraint)
@@ -314,7 +315,7 @@ def test_constraint_that_shares_a_migration_with_a_drop_is_moved_as_advised(
 def test_constraint_that_follows_a_backfill_is_moved_as_advised(books: Books) -> None:
     """The constraint in 0004 is stuck behind the post-deploy backfill, so the new
     release could write duplicates during the rollout. Swapping the two migrations ends
-    the warning.
+    the error.
     """
     books.deploy(note=IntegerField(null=True))
     books.insert(title="a", note=None)
@@ -327,9 +328,9 @@ def test_constraint_that_follows_a_backfill_is_moved_as_advised(books: Books) ->
     books.add(add_constraint, name="constraint")
 
     assert "no issues" in run("check", "--tag=syzygy")
-    for output in (run("check_migrations"), migrate("--pre-deploy", "--plan")):
-        [warning] = find_warnings(output, "constraint-gap")
-        assert "its own migration, right after" in warning
+    for output in (run("check_migrations", status=1), refusal()):
+        [error] = find_diagnostics(output, "error", "constraint-gap")
+        assert "its own migration, right after" in error
 
     # Follow the advice, and add the constraint right after its field.
     books.delete("0003_backfill", "0004_constraint")
@@ -479,7 +480,8 @@ def test_same_word_in_another_app_does_not_postpone_the_constraint(
         ),
         pytest.param(
             "for each in apps.get_model('press.Review').objects.all(): "
-            "each.subject.ref = '1'; each.subject.save()",
+            "each.subject.ref = '1'; each.subject.save()"
+            "  # syzygy: ignore[stale-save]",
             id="foreign-key",
         ),
         pytest.param(

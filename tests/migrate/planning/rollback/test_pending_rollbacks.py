@@ -182,7 +182,9 @@ def test_irreversible_release_is_announced_and_can_be_given_a_reverse(
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("book", "total", IntegerField(default=1)))
-    books.add(migrations.RunSQL("UPDATE shop_book SET title = 'b'"))
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET title = 'b'"), stage=Stage.PRE_DEPLOY
+    )
     migrate("--pre-deploy")
     migrate()
 
@@ -193,7 +195,8 @@ def test_irreversible_release_is_announced_and_can_be_given_a_reverse(
         migrate("--rollback-to", old_release())
 
     books.correct(
-        migrations.RunSQL("UPDATE shop_book SET title = 'b'", migrations.RunSQL.noop)
+        migrations.RunSQL("UPDATE shop_book SET title = 'b'", migrations.RunSQL.noop),
+        stage=Stage.PRE_DEPLOY,
     )
     assert not find_warnings(migrate("--pre-deploy", "--rollback-to", old_release()))
     migrate("--rollback-to", old_release())
@@ -208,7 +211,9 @@ def test_irreversible_release_is_announced_and_can_be_rolled_back_with_fake(
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("book", "total", IntegerField(default=1)))
-    books.add(migrations.RunSQL("UPDATE shop_book SET title = 'b'"))
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET title = 'b'"), stage=Stage.PRE_DEPLOY
+    )
     migrate("--pre-deploy")
     migrate()
 
