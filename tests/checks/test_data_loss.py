@@ -26,12 +26,8 @@ CREATE_SHELF_MODEL = migrations.CreateModel(
 )
 
 
-def test_data_migrations_without_a_stage_share_one_warning(books: Books) -> None:
-    """0002 runs before the rollout, and 0004 after it, along with its constraint.
-
-    So the first misses later writes, and the second leaves rows uncorrected during the
-    rollout.
-    """
+def test_each_data_migration_without_a_stage_is_refused(books: Books) -> None:
+    """0002 would run before the rollout, and 0004 after it, with its constraint."""
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
@@ -41,19 +37,15 @@ def test_data_migrations_without_a_stage_share_one_warning(books: Books) -> None
     books.add(CREATE_SHELF_MODEL)
     books.add(fill, unique, name="unique", atomic=False)
 
-    report = run("check_migrations")
-    plan = migrate("--pre-deploy", "--plan")
-    pre_deploy = migrate("--pre-deploy")
-    post_deploy = migrate()
+    report = run("check_migrations", status=1)
+    plan = run("migrate", "--pre-deploy", "--plan", status=1)
+    pre_deploy = run("migrate", "--pre-deploy", status=1)
 
-    assert "will see uncorrected rows" in report
-    for output in (plan, pre_deploy):
-        assert output.count("[undeclared-stage]") == 1
-        # Each migration is followed by a line with its own risk.
-        warning = read_warnings(output)
-        assert re.search(r"shop.0002_fill: .*\n.* writes after", warning)
-        assert re.search(r"shop.0004_unique: .*\n.* uncorrected", warning)
-    assert "[undeclared-stage]" not in post_deploy
+    for output in (report, plan, pre_deploy):
+        # Each migration is followed by a line with its own stage.
+        assert re.search(r"0002_fill.py:.*\n.* would run pre-deploy", output)
+        assert re.search(r"0004_unique.py:.*\n.* would run post-deploy", output)
+    assert "[undeclared-stage]" not in migrate()
 
 
 @pytest.mark.parametrize(
@@ -104,7 +96,7 @@ def test_renamed_model_gets_one_warning_about_its_content_type(
     pre_deploy = migrate("--pre-deploy")
 
     for output in (written, plan, pre_deploy):
-        assert output.count("permanently broken") == 1
+        assert output.count("so users lose them") == 1
     assert re.search(r"Stages:\n  either +shop\.0002", written)
 
 

@@ -335,8 +335,8 @@ def test_error_that_has_to_be_fixed_comes_without_an_offer(
     assert "To accept" not in refusal()
 
 
-def test_no_offer_if_a_constraint_gap_remains(books: Books) -> None:
-    """The rename alone would get an offer, but accepting it wouldn't be enough."""
+def test_offer_includes_a_constraint_gap(books: Books) -> None:
+    """Accepting the rename alone wouldn't be enough."""
     books.deploy(
         options={"unique_together": {("title", "notes")}},
         pages=models.IntegerField(null=True),
@@ -347,9 +347,12 @@ def test_no_offer_if_a_constraint_gap_remains(books: Books) -> None:
     books.add(migrations.AlterUniqueTogether("book", {("notes",)}))
 
     message = refusal()
+    risks, edits = read_offer(message)
+    paste_offer(books, edits)
+    migrate("--pre-deploy")
 
     assert find_diagnostics(message, "error", "constraint-gap")
-    assert "To accept these risks" not in message
+    assert "while a constraint is missing" in risks
 
 
 def test_third_party_app_gets_no_offer_for_a_unique_field_with_one_default(

@@ -259,7 +259,7 @@ def test_stage_that_resolves_several_errors_is_offered_once(books: Books) -> Non
     )
     update = migrations.RunSQL("UPDATE shop_book SET title = 'b' WHERE title = 'a'", "")
     for _ in range(3):
-        books.add(update)
+        books.add(update, stage=Stage.PRE_DEPLOY)
 
     [offer] = find_diagnostics(refusal(), "note")
     assert offer in run("check_migrations", status=1)
@@ -290,8 +290,8 @@ def test_stage_is_offered_beside_an_error_that_has_no_offer(books: Books) -> Non
         name="not_null",
     )
     update = migrations.RunSQL("UPDATE shop_book SET title = 'b' WHERE title = 'a'", "")
-    books.add(update)
-    books.add(update)
+    books.add(update, stage=Stage.PRE_DEPLOY)
+    books.add(update, stage=Stage.PRE_DEPLOY)
     books.add(migrations.AlterField("book", "title", models.IntegerField()))
 
     for text in (refusal(), run("check_migrations", status=1)):

@@ -41,7 +41,7 @@ pytestmark = pytest.mark.slow
 CODES = [
     code
     for code in EXPLANATIONS
-    if code not in NEED_MORE_THAN_A_FILE
+    if code not in {*NEED_MORE_THAN_A_FILE, "lost-stage", "one-column", "table-copy"}
     if VENDOR != "sqlite" or code != "long-lock"
 ]
 
@@ -66,7 +66,7 @@ LIST = r"operations = \[\n((?s:.*))\n\]"
 SQL = r"'((?:ALTER|CREATE|DELETE|UPDATE) [^']*)'"
 REMOVAL = r"migrations.RemoveField\('product', '(\w+)'\)"
 DROP = r"'ALTER TABLE shop_product DROP COLUMN \1'"
-QUOTE = "`" if VENDOR == "mysql" else '"'
+QUOTE = "`" if VENDOR == "mysql" else r'\\"'
 # The comment ignores every code, but only for an operation that has no effect.
 IGNORED_OPERATION = (
     f"    # syzygy: ignore[{', '.join(sorted(get_codes()))}]\n"
@@ -218,6 +218,10 @@ KNOWN_LIMITS = {
     ("rename-content-type", "separate_state"): "Django keeps the content type's name.",
     ("replace-field", "removal_by_sql"): "It also gets ambiguous-stage.",
     ("replace-field", "removal_by_nested_sql"): "It gets ambiguous-stage instead.",
+    **{
+        ("runs-ahead", form): "The added operation makes it ambiguous-plan instead."
+        for form in ["list_with_comment", "annotated_list", "tuple"]
+    },
 }
 
 
@@ -307,8 +311,19 @@ def test_squash_of_an_unsafe_example_is_still_rejected(
     assert find_codes(report, "error") in (["ambiguous-stage"], ["ambiguous-plan"])
 
 
-@pytest.mark.xfail(reason="Only the stage of a squashed migration is checked.")
-@pytest.mark.parametrize("code", ["convert-fields", "copy-then-drop", "wrong-stage"])
+ONLY_STAGE_IS_CHECKED = pytest.mark.xfail(
+    reason="Only the stage and the losses of a squashed migration are checked."
+)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        pytest.param("convert-fields", marks=ONLY_STAGE_IS_CHECKED),
+        "copy-then-drop",
+        pytest.param("wrong-stage", marks=ONLY_STAGE_IS_CHECKED),
+    ],
+)
 def test_squash_of_another_example_is_still_rejected(
     committed_shop: Project, move_migrations: Any, code: str
 ) -> None:

@@ -157,12 +157,16 @@ def test_python_operations_in_one_migration_share_their_advice(books: Books) -> 
     """Four ``RunPython`` operations have no stage, but no heading or help repeats."""
     deploy_with_fields_a_to_d(books)
     operations = [
-        f"migrations.RunPython(lambda apps, _: apps.get_model('shop', 'Book').{name})"
+        "migrations.RunPython(lambda apps, _: "
+        f"apps.get_model('shop', 'Book').objects.update({name}=1))"
         for name in "abcd"
     ]
     write(books, 2, ",\n".join(operations))
 
-    for output in (run("check_migrations"), migrate("--pre-deploy", "--plan")):
+    for output in (
+        run("check_migrations", status=1),
+        run("migrate", "--pre-deploy", "--plan", status=1),
+    ):
         assert find_diagnostics(output)
         lines = find_headings_and_advice(output)
         assert len(lines) == len(set(lines))

@@ -309,7 +309,7 @@ def test_squashed_copy_that_is_followed_by_a_drop_is_reported(
     )
     repository.add("shop", "0004_remove", [REMOVE_PAGES])
 
-    report = run("check_migrations", "--since", "main")
+    report = run("check_migrations", "--since", "main", status=1)
 
-    [note] = find_diagnostics(report, "note", "copy-then-drop")
-    assert "shop.0002_both mentions and may copy shop.book.pages" in note
+    [error] = find_diagnostics(report, "error", "copy-then-drop")
+    assert "shop.0002_both mentions and may copy shop.book.pages" in error

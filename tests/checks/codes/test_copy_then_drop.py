@@ -783,7 +783,9 @@ def test_setting_does_not_hide_a_copy(books: Books, settings: Any, rows: str) ->
         "'UPDATE shop_book SET title = title -- pages', reverse_sql='SELECT pages')",
     ],
 )
-@pytest.mark.parametrize("stage", ["", "stage = Stage.PRE_DEPLOY"])
+@pytest.mark.parametrize(
+    "stage", ["# syzygy: ignore[undeclared-stage]", "stage = Stage.PRE_DEPLOY"]
+)
 def test_unrelated_data_migration_is_not_refused(
     books: Books, operation: str, stage: str
 ) -> None:
@@ -802,6 +804,7 @@ def test_unrelated_data_migration_is_not_refused(
         stage,
         head=FUNCTIONS_THAT_LEAVE_PAGES_ALONE,
     )
+    books.project.ignore("stale-save")  # ordinary() saves the titles that it loads.
     write(books, 3, REMOVE_PAGES)
 
     assert "no errors" in run("check_migrations")
@@ -972,7 +975,12 @@ def test_simple_do_block_is_traced_and_accepted(books: Books) -> None:
 def test_untraceable_code_in_another_app_is_not_rejected(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-    books.project.add("press", "0001_call", [migrations.RunSQL("CALL move()", "")])
+    books.project.add(
+        "press",
+        "0001_call",
+        [migrations.RunSQL("CALL move()", "")],
+        stage=Stage.PRE_DEPLOY,
+    )
     books.add(migrations.RemoveField("book", "pages"))
 
     assert not find_diagnostics(run("check_migrations"), "error", "copy-then-drop")

@@ -97,6 +97,7 @@ class AddField(migrations.AddField):
         books,
         3,
         'AddField("book", "sum", models.IntegerField(null=True))',
+        "stage = Stage.PRE_DEPLOY",
         head=subclass,
     )
     write(books, 4, 'migrations.RemoveField("book", "pages")')

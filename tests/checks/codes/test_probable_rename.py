@@ -234,7 +234,7 @@ def test_dropping_a_field_and_adding_a_similar_one_gets_a_warning(
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     for operations in files:
-        books.add(*operations)
+        books.add(*operations, ignore="undeclared-stage")
 
     assert len(find_warnings(run("check_migrations"), "probable-rename")) == 1
 
@@ -269,7 +269,7 @@ def test_dropping_a_field_and_adding_a_similar_one_gets_a_warning(
                 [migrations.RunSQL("UPDATE shop_book SET total = id", "")],
                 [REMOVE_PAGES],
             ],
-            0,
+            1,
             id="another source",
         ),
         pytest.param(

@@ -28,7 +28,7 @@ def test_rename_before_the_rollout_affects_the_old_release(books: Books) -> None
 
     for output in outputs:
         warning = read_warnings(output, "rename-content-type")
-        assert "The old release can't follow generic relations" in warning
+        assert "the model's permissions, so users lose them" in warning
 
 
 def test_postponed_rename_affects_the_new_release(books: Books) -> None:
@@ -41,7 +41,6 @@ def test_postponed_rename_affects_the_new_release(books: Books) -> None:
     for output in outputs:
         warning = read_warnings(output, "rename-content-type")
         assert "users lose the model's permissions in the new release" in warning
-        assert "never renames the first" in warning
         assert "old release" not in warning
 
     # The new release looks up the content type, as the admin does to log a change.

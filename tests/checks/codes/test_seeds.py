@@ -5,9 +5,10 @@ from typing import Any
 import pytest
 from django.db import migrations, models
 
+from syzygy import Stage
 from tests.support.books import Books
-from tests.support.commands import migrate, run
-from tests.support.diagnostics import find_warnings
+from tests.support.commands import migrate, refusal, run
+from tests.support.diagnostics import find_codes, find_diagnostics
 from tests.support.sql import query
 
 CREATE_SECRET = migrations.CreateModel(
@@ -41,23 +42,25 @@ def copy_with_a_constant(apps: Any, schema_editor: Any) -> None:
         ),
     ],
 )
-def test_copy_from_an_uninstalled_package_is_reported(books: Books, copy: Any) -> None:
+def test_copy_from_an_uninstalled_package_is_refused(books: Books, copy: Any) -> None:
     """Each operation copies ``keyring_key``, which has no model, to a new table.
 
-    It runs before the rollout, so it misses the "late" row.
+    If it's declared pre-deploy, it misses the "late" row.
     """
     books.deploy()
     books.execute_in_both("CREATE TABLE keyring_key (text varchar(40))")
     books.execute_in_both("INSERT INTO keyring_key VALUES ('early')")
     books.add(CREATE_SECRET, copy)
 
-    report = run("check_migrations")
-    output = migrate("--pre-deploy")
+    report = run("check_migrations", status=1)
+    error = refusal()
+    books.correct(CREATE_SECRET, copy, stage=Stage.PRE_DEPLOY)
+    migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO keyring_key VALUES ('late')")
     migrate()
 
-    assert find_warnings(report, "undeclared-stage")
-    assert find_warnings(output, "undeclared-stage")
+    assert find_codes(report, "error") == ["undeclared-stage"]
+    assert find_codes(error, "error") == ["undeclared-stage"]
     assert query("SELECT text FROM shop_secret") == [("early",)]
 
 
@@ -66,7 +69,9 @@ def test_copy_into_a_new_app_is_reported(books: Books) -> None:
     copy = "INSERT INTO press_secret (text) SELECT text FROM keyring_key"
     books.project.add("press", "0001_initial", [CREATE_SECRET, migrations.RunSQL(copy)])
 
-    assert find_warnings(run("check_migrations"), "undeclared-stage")
+    assert find_codes(run("check_migrations", status=1), "error") == [
+        "undeclared-stage"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -87,7 +92,9 @@ def test_table_is_found_anywhere_in_the_query(books: Books, select: str) -> None
     books.deploy()
     books.add(CREATE_SECRET, migrations.RunSQL(f"INSERT INTO shop_secret {select}"))
 
-    assert find_warnings(run("check_migrations"), "undeclared-stage")
+    assert find_codes(run("check_migrations", status=1), "error") == [
+        "undeclared-stage"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -116,7 +123,7 @@ def test_query_without_an_existing_table_is_a_seed(books: Books, select: str) ->
         migrations.RunSQL(f"INSERT INTO shop_secret {select}"),
     )
 
-    assert not find_warnings(run("check_migrations"), "undeclared-stage")
+    assert not find_diagnostics(run("check_migrations"), code="undeclared-stage")
 
 
 def seed_with_the_orm(apps: Any, schema_editor: Any) -> None:
@@ -150,4 +157,4 @@ def test_code_that_copies_nothing_is_a_seed(books: Books, operation: Any) -> Non
     books.deploy()
     books.add(CREATE_SECRET, operation)
 
-    assert not find_warnings(run("check_migrations"), "undeclared-stage")
+    assert not find_diagnostics(run("check_migrations"), code="undeclared-stage")

@@ -7,7 +7,7 @@ from django.db import models
 
 from tests.support.books import Books
 from tests.support.commands import roll_out, run
-from tests.support.diagnostics import read_warnings
+from tests.support.diagnostics import find_codes, find_diagnostics
 from tests.support.sources import write
 from tests.support.sql import column
 
@@ -30,6 +30,7 @@ def check_data_migration(
     rename_body: str,
     call: str = "for_each_batch(books, rename)",
     attributes: str = "atomic = False; stage = Stage.POST_DEPLOY",
+    status: int = 0,
 ) -> str:
     """Write a data migration, and return the output of ``check_migrations``.
 
@@ -44,7 +45,7 @@ def check_data_migration(
         attributes,
         source,
     )
-    return run("check_migrations")
+    return run("check_migrations", status=status)
 
 
 @pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
@@ -63,7 +64,7 @@ def test_saving_the_rows_of_a_batch_is_not_reported(books: Books, stage: str) ->
         attributes = f"atomic = False; stage = Stage.{stage}"
         report = check_data_migration(books, rename_body=body, attributes=attributes)
 
-        assert not read_warnings(report, "stale-save"), body
+        assert not find_diagnostics(report, code="stale-save"), body
 
 
 def test_each_way_to_call_the_function_is_recognized(books: Books) -> None:
@@ -94,9 +95,9 @@ def test_saving_other_rows_is_reported(books: Books) -> None:
         "batch = batch.model.objects.all()\nfor book in batch: book.save()",
         "batch.model.objects.bulk_update([book.sequel for book in batch], ['title'])",
     ]:
-        assert read_warnings(
-            check_data_migration(books, rename_body=body), "stale-save"
-        ), body
+        report = check_data_migration(books, rename_body=body, status=1)
+
+        assert find_codes(report, "error") == ["stale-save"], body
 
 
 def test_plain_loop_beside_a_batched_one_is_reported(books: Books) -> None:
@@ -111,9 +112,10 @@ def test_plain_loop_beside_a_batched_one_is_reported(books: Books) -> None:
         books,
         rename_body="for book in batch: book.save()",
         call="for_each_batch(books, rename); books.first().save()",
+        status=1,
     )
 
-    assert read_warnings(report, "stale-save")
+    assert find_codes(report, "error") == ["stale-save"]
 
 
 def test_function_that_also_gets_unlocked_rows_is_reported(books: Books) -> None:
@@ -128,9 +130,10 @@ def test_function_that_also_gets_unlocked_rows_is_reported(books: Books) -> None
         books,
         rename_body="for book in batch: book.save()",
         call="for_each_batch(books, rename); rename(books.model.objects.all())",
+        status=1,
     )
 
-    assert read_warnings(report, "stale-save")
+    assert find_codes(report, "error") == ["stale-save"]
 
 
 def test_own_function_named_for_each_batch_is_reported(books: Books) -> None:
@@ -146,9 +149,10 @@ def test_own_function_named_for_each_batch_is_reported(books: Books) -> None:
         books,
         rename_body="for book in batch: book.save()",
         call=f"for_each_batch(books, rename)\n{own_function}",
+        status=1,
     )
 
-    assert read_warnings(report, "stale-save")
+    assert find_codes(report, "error") == ["stale-save"]
 
 
 @pytest.mark.parametrize(
@@ -164,8 +168,11 @@ def test_stale_save_suggests_batches(books: Books, body: str) -> None:
     books.deploy()
     books.insert(title="draft")
 
-    report = check_data_migration(books, rename_body=body, call="rename(books)")
-    assert "for_each_batch()" in read_warnings(report, "stale-save")
+    report = check_data_migration(
+        books, rename_body=body, call="rename(books)", status=1
+    )
+    [error] = find_diagnostics(report, "error", "stale-save")
+    assert "for_each_batch()" in error
 
     report = check_data_migration(
         books, rename_body=body, call="for_each_batch(books, rename)"
@@ -176,20 +183,14 @@ def test_stale_save_suggests_batches(books: Books, body: str) -> None:
     assert column("title") == ["Emma"]
 
 
-def test_undeclared_stage_suggests_batches_for_an_atomic_loop(books: Books) -> None:
-    """Neither version has a stage, but the second already uses ``for_each_batch()``.
-
-    The helper writes a ``RunPython`` that runs ``call``, and returns the output of
-    ``check_migrations``.
-    """
+def test_batches_still_need_a_stage(books: Books) -> None:
     books.deploy()
-    body = "batch.update(title='Emma')"
 
-    atomic = check_data_migration(
-        books, rename_body=body, call="rename(books)", attributes=""
+    report = check_data_migration(
+        books,
+        rename_body="batch.update(title='Emma')",
+        attributes="atomic = False",
+        status=1,
     )
-    batched = check_data_migration(books, rename_body=body, attributes="atomic = False")
 
-    assert "for_each_batch()" in read_warnings(atomic, "undeclared-stage")
-    assert read_warnings(batched, "undeclared-stage")
-    assert "for_each_batch()" not in batched
+    assert find_codes(report, "error") == ["undeclared-stage"]

@@ -1,5 +1,6 @@
 """``stale-save`` reports a ``bulk_update()`` that can overwrite a client's write."""
 
+import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 
@@ -8,8 +9,8 @@ from django.db import connection
 from django.db.models import CASCADE, ForeignKey
 
 from tests.support.books import Books
-from tests.support.commands import migrate, run
-from tests.support.diagnostics import read_warnings
+from tests.support.commands import migrate, refusal, run
+from tests.support.diagnostics import find_diagnostics
 from tests.support.marks import only_servers
 from tests.support.sources import write
 from tests.support.sql import column, execute
@@ -31,19 +32,19 @@ def code(apps, editor):
 """
 
 
-def gets_stale_save_warning(
-    books: Books, operations: str, stage: str, *, code: str
-) -> bool:
-    """Write the third migration, and return whether ``check_migrations`` warns.
+def find_stale_saves(
+    books: Books, operations: str, stage: str, *, code: str, status: int = 0
+) -> list[str]:
+    """Write the third migration, and return what ``check_migrations`` says of it.
 
     ``code`` is the body of its function, in which ``books`` is ``Book.objects``.
     """
     write(
         books, 3, operations, f"stage = Stage.{stage}", CODE_TEMPLATE.format(body=code)
     )
-    report = run("check_migrations")
+    report = run("check_migrations", status=status)
     assert "2 migrations" in report
-    return bool(read_warnings(report, "stale-save"))
+    return find_diagnostics(report, code="stale-save")
 
 
 @pytest.mark.parametrize(
@@ -56,7 +57,7 @@ def test_only_fields_that_clients_may_write_are_reported(
 
     Each key is the body of a ``RunPython``, where ``books`` is ``Book.objects`` and
     ``unreadable()`` can't be traced. Its value is whether ``check_migrations`` gives a
-    ``stale-save`` warning.
+    ``stale-save`` error.
     """
     books.deploy(sequel=ForeignKey("shop.Book", CASCADE, null=True))
     write(books, 2, ADD_SLUG)
@@ -78,8 +79,10 @@ def test_only_fields_that_clients_may_write_are_reported(
     }
 
     for code, expected in is_reported.items():
-        warns = gets_stale_save_warning(books, RUN_PYTHON_CODE, stage, code=code)
-        assert warns == expected, code
+        errors = find_stale_saves(
+            books, RUN_PYTHON_CODE, stage, code=code, status=int(expected)
+        )
+        assert bool(errors) == expected, code
 
 
 def test_new_field_or_model_of_the_same_file_is_not_reported(books: Books) -> None:
@@ -93,12 +96,12 @@ def test_new_field_or_model_of_the_same_file_is_not_reported(books: Books) -> No
 
     code = "books.bulk_update(books.all(), ['slug'])"
     operations = f"{ADD_SLUG}, {RUN_PYTHON_CODE}"
-    assert not gets_stale_save_warning(books, operations, "PRE_DEPLOY", code=code)
+    assert not find_stale_saves(books, operations, "PRE_DEPLOY", code=code)
 
     create_shelf = 'migrations.CreateModel("Shelf", [("name", models.TextField())])'
     code = "apps.get_model('shop.Shelf').objects.bulk_update(books.all(), ['name'])"
     operations = f"{create_shelf}, {RUN_PYTHON_CODE}"
-    assert not gets_stale_save_warning(books, operations, "PRE_DEPLOY", code=code)
+    assert not find_stale_saves(books, operations, "PRE_DEPLOY", code=code)
 
 
 # The migration calls these after it has read a book, and before it writes it back.
@@ -140,7 +143,7 @@ def migrate_while_a_client_runs(sql: str, *, wait_seconds: float | None) -> None
 
 
 @only_servers
-def test_reported_bulk_update_overwrites_a_concurrent_write(books: Books) -> None:
+def test_accepted_bulk_update_overwrites_a_concurrent_write(books: Books) -> None:
     """The migration loads the books, strips their titles, and saves them in bulk.
 
     A client renames the first book after it's loaded, and "renamed" is lost.
@@ -150,14 +153,18 @@ def test_reported_bulk_update_overwrites_a_concurrent_write(books: Books) -> Non
     books.insert(title=" b")
     head = define_code_that_strips_titles(loading="all()")
     write(books, 2, RUN_PYTHON_CODE, "stage = Stage.POST_DEPLOY", head=head)
-    warning = read_warnings(run("check_migrations"), "stale-save")
+    [error] = find_diagnostics(refusal(), "error", "stale-save")
+    [comment] = re.findall(r"# syzygy: .*", error)
+    write(
+        books, 2, f"\n{comment}\n{RUN_PYTHON_CODE}", "stage = Stage.POST_DEPLOY", head
+    )
 
     migrate("--pre-deploy")
     migrate_while_a_client_runs(
         "UPDATE shop_book SET title = 'renamed' WHERE id = 1", wait_seconds=None
     )
 
-    assert "bulk_update()" in warning
+    assert "writes some of their fields back" in error
     assert column("title") == ["a", "b"]
 
 
@@ -179,7 +186,7 @@ def test_each_suggested_fix_keeps_a_concurrent_write(
 ) -> None:
     """The migration strips the titles, while a client renames a book it has loaded.
 
-    The warning about ``bulk_update()`` suggests ``fix``, and ``operation`` applies it.
+    The error about ``bulk_update()`` suggests ``fix``, and ``operation`` applies it.
     With that, "renamed" survives.
     """
     books.deploy()
@@ -187,16 +194,39 @@ def test_each_suggested_fix_keeps_a_concurrent_write(
     books.insert(title=" b")
     head = define_code_that_strips_titles(loading="all()")
     write(books, 2, RUN_PYTHON_CODE, "stage = Stage.POST_DEPLOY", head=head)
-    warning = read_warnings(run("check_migrations"), "stale-save")
-    assert "bulk_update()" in warning
-    assert fix in warning
+    [error] = find_diagnostics(refusal(), "error", "stale-save")
+    assert "writes some of their fields back" in error
+    assert fix in error
 
     head = define_code_that_strips_titles(loading="select_for_update()")
     write(books, 2, operation, attributes, head=head)
-    assert not read_warnings(run("check_migrations"), "stale-save")
+    assert not find_diagnostics(run("check_migrations"), code="stale-save")
 
     migrate("--pre-deploy")
     migrate_while_a_client_runs(
         "UPDATE shop_book SET title = 'renamed' WHERE id = 1", wait_seconds=0.5
     )
     assert column("title") == ["renamed", "b"]
+
+
+@pytest.mark.parametrize(
+    ("stage", "field"), [("PRE_DEPLOY", "title"), ("POST_DEPLOY", "slug")]
+)
+def test_saving_only_a_field_that_clients_write_is_refused(
+    books: Books, stage: str, field: str
+) -> None:
+    books.deploy()
+    write(books, 2, ADD_SLUG)
+    code = f"for book in books.all(): book.save(update_fields=['{field}'])"
+
+    [error] = find_stale_saves(books, RUN_PYTHON_CODE, stage, code=code, status=1)
+
+    assert "writes some of their fields back" in error
+
+
+def test_saving_only_a_new_field_before_the_rollout_is_accepted(books: Books) -> None:
+    books.deploy()
+    write(books, 2, ADD_SLUG)
+    code = "for book in books.all(): book.save(update_fields=['slug'])"
+
+    assert not find_stale_saves(books, RUN_PYTHON_CODE, "PRE_DEPLOY", code=code)

@@ -61,7 +61,9 @@ def test_warnings_are_ordered_by_check_and_not_by_migration(
     books.add(migrations.AddField("Book", "author", author), name="add_author")
     books.add(migrations.RenameModel("Shelf", "Rack"), name="rename_shelf")
     books.add(
-        migrations.RunSQL("UPDATE shop_book SET title = 'Emma'", ""), name="fill_titles"
+        migrations.RunSQL("UPDATE shop_book SET title = 'Emma'", ""),
+        name="fill_titles",
+        stage=Stage.PRE_DEPLOY,
     )
     books.add(
         migrations.AddField("Review", "number", models.IntegerField(null=True)),
@@ -102,6 +104,7 @@ def test_warnings_are_ordered_by_check_and_not_by_migration(
             "Book", models.UniqueConstraint(fields=["isbn"], name="one_isbn")
         ),
         name="remove_pages",
+        ignore="constraint-gap, copy-then-drop",
     )
     books.project.add(
         "press", "0002_resize", [migrations.RunSQL("UPDATE press_printer SET size = 1")]
@@ -115,21 +118,17 @@ def test_warnings_are_ordered_by_check_and_not_by_migration(
             migrations.RemoveField("Printer", "size"),
         ],
     )
+    settings.MIGRATION_STAGES_FALLBACK = {"press.0002_resize": Stage.PRE_DEPLOY}
     settings.MIGRATION_STAGES_OVERRIDE = {"press.0003_move_size": Stage.PRE_DEPLOY}
 
     output = migrate("--pre-deploy")
 
     assert read_labels_and_migrations(output) == [
         ("warning[wrong-stage]", "move_size"),
-        ("warning[constraint-gap]", "remove_pages"),
         ("warning[wrong-stage]", "remove_index"),
         ("warning[removed-foreign-key]", "forget_author"),
-        ("warning[copy-then-drop]", "move_size"),
-        ("warning[copy-then-drop]", "remove_pages"),
-        ("warning[undeclared-stage]", "fill_titles"),
         ("warning[rename-content-type]", "rename_shelf"),
         ("warning[probable-rename]", "remove_likes"),
-        ("note[undeclared-stage]", ""),
         ("warning[copy-then-drop]", ""),
         ("warning[new-foreign-key]", ""),
     ]
