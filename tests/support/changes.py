@@ -91,14 +91,14 @@ class ReleaseChange(NamedTuple):
     steps: tuple[Step, ...]
     refused: str
 
-    @property
-    def has_gap(self) -> bool:
-        """Whether the change leaves a constraint gap.
-
-        Such a change replaces a constraint, and both releases can only work while
-        neither the old nor the new one is enforced.
-        """
-        return self.id.startswith("swap-together")
+    def accept_known_loss(self, project: Project) -> None:
+        """Add the ignore comment that the change's migrations need, if any."""
+        if self.id.startswith("swap-together"):
+            # Both releases can only work while neither constraint is enforced.
+            project.accept_gaps()
+        for code, names in KNOWN_LOSSES.items():
+            if self.id in names:
+                project.ignore(code)
 
 
 def change(
@@ -1151,6 +1151,42 @@ REFUSED = {
     "other-sign-then-widen-integer": "lifts",
     "swap-together-and-back": "lifts",
     "widen-and-tighten-text-and-back": "lifts",
+}
+
+# The cases that "migrate --pre-deploy" refuses until a comment ignores a code.
+KNOWN_LOSSES = {
+    "constraint-gap": {
+        "db-constraint-removed-and-back",
+        "remove-check-and-back",
+        "remove-unique-set-and-back",
+        "required-to-null-and-back",
+        "required-to-null-then-other-collation",
+        "unique-removed-and-back",
+        "widen-array-and-back",
+        "widen-decimal-and-back",
+        "widen-decimal-then-other-scale",
+        "widen-integer-and-back",
+        "widen-integer-then-comments",
+        "widen-integer-then-db-default-added",
+        "widen-integer-then-db-index-added",
+        "widen-integer-then-only-python",
+        "widen-integer-then-other-sign",
+        "widen-key-and-back",
+        "widen-text-and-back",
+        "widen-to-text-and-back",
+        "widen-to-text-then-widen-text",
+    },
+    "longer-array-items": {"widen-array", "widen-array-and-back"},
+    "one-column": {"db-default-changed"},
+    "shared-default": {"add-default-of-each-type"},
+    "undeclared-stage": {
+        "add-then-fill-then-tighten-it",
+        "remove-then-fill",
+        "remove-then-run-list-of-sql",
+        "remove-then-run-sql",
+        "rename-index-then-fill",
+        "run-sql",
+    },
 }
 
 

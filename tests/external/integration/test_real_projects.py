@@ -13,6 +13,7 @@ import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 from django.db import connections
@@ -65,6 +66,11 @@ CURRENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.+]+")
 # The IDs in these tables depend on when "migrate" sends post_migrate.
 FILLED_BY_SIGNAL = {"auth_permission", "django_content_type"}
 
+# The code in an error message that accepts a migration's stage, or a known loss.
+SUGGESTED_SETTING = re.compile(
+    r"\n((?: +from .*\n)? +MIGRATION_(?:STAGES_FALLBACK|IGNORED_CHECKS) \|?= [^}]*})"
+)
+
 
 class Installation:
     """A project that uses one of the test databases as its default database."""
@@ -90,6 +96,7 @@ class Installation:
             cwd=self.directory,
             env=environment,
             stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             text=True,
             check=False,
         )
@@ -99,6 +106,18 @@ class Installation:
 
     def migrate(self, *options: str) -> None:
         self.run("django", "migrate", *options)
+
+    def pre_deploy_as_advised(self, *options: str) -> None:
+        """Run ``--pre-deploy``. If it's refused, paste its settings and rerun it."""
+        try:
+            self.migrate("--pre-deploy", *options)
+        except subprocess.CalledProcessError as error:
+            if "Nothing was applied." not in error.stdout:
+                raise
+            with (self.directory / "settings.py").open("a") as file:
+                for code in SUGGESTED_SETTING.findall(error.stdout):
+                    file.write(f"{dedent(code)}\n")
+            self.migrate("--pre-deploy", *options)
 
     def measure_migrate(self) -> float:
         """Run ``migrate`` and return the CPU time that it took, in seconds."""
@@ -287,7 +306,7 @@ def test_released_app_is_upgraded_in_both_stages(module: str, tmp_path: Path) ->
     old_values = str(with_syzygy.unmasked_rows())
 
     # The apps' checks ask for settings that only requests need.
-    with_syzygy.migrate("--skip-checks", "--pre-deploy")
+    with_syzygy.pre_deploy_as_advised("--skip-checks")
     with_syzygy.migrate("--skip-checks", "--wait=0")
 
     assert plain.schema() != old_schema

@@ -267,13 +267,6 @@ INTENDED = [
         cases=r"\w+/\w+/(do_nothing>(no_\w+|loose_cascade)|loose_cascade>do_nothing)",
     ),
     Expected(
-        reason="A key with DO_NOTHING follows the other release's DB_CASCADE.",
-        page="rare-cases.rst",
-        sentence="If it has ``DB_CASCADE``, **the referencing rows are deleted too**.",
-        kinds={Kind.DELETION_LOSES},
-        cases=r"\w+/\w+/(do_nothing>db_cascade|db_cascade>do_nothing)",
-    ),
-    Expected(
         reason="Django's makemigrations writes a new permission to a postponed file.",
         page="stages.rst",
         sentence="These run with the rest of their migration",
@@ -493,16 +486,6 @@ KNOWN_FAULTS = [
         kinds={Kind.FAILS_WITHOUT_REFUSING},
         cases="replaced/django/(convert|rename_then_add)>together>remove_last",
         details=r"(?s).*(no field named 'f_before'|error in index).*",
-    ),
-    Expected(
-        reason="A key loses DB_CASCADE and is then removed, without a warning.",
-        page="rare-cases.rst",
-        sentence=(
-            "``check_migrations`` doesn't warn that a removed key stops cascading if "
-            "the same deployment first replaces its ``DB_CASCADE``"
-        ),
-        kinds={Kind.DANGLING_KEY},
-        cases=r"remove/\w+/fk_db_cascade>\w+",
     ),
 ]
 EXPECTED = [*INTENDED, *KNOWN_FAULTS]

@@ -10,11 +10,7 @@ from syzygy.database.backends import base
 from tests.generative.enumeration import renames, replacements, twins
 from tests.generative.enumeration.actions import Trials
 from tests.generative.enumeration.cases import Case, Family, Writer, scramble
-from tests.generative.enumeration.coexistence import (
-    Harm,
-    find_announced,
-    judge_warnings,
-)
+from tests.generative.enumeration.coexistence import judge_warnings
 from tests.generative.enumeration.databases import Snapshot
 from tests.generative.enumeration.declarations import Declarations
 from tests.generative.enumeration.deployment import Checkpoint, Deployment, Run
@@ -106,7 +102,7 @@ def _play_against_django(
         pipelines.run_rollout()
     else:
         pipelines.run()
-    if case.releases or pipelines.dangling_keys:
+    if case.releases:
         pipelines.run_check()
     if rollout.earlier and setting.has_rollbacks:
         pipelines.run_redo(rollout.earlier)
@@ -212,8 +208,6 @@ class Pipelines:
         self._baseline = oracles.django.get_baseline()
         self._has_large_tables = False
         self._trials: Trials | None = None
-        # What the releases' deletions have left behind in the staged pipeline.
-        self.dangling_keys: list[str] = []
         self._pre_deployed: tuple[Run, Checkpoint] | None = None
 
     def run(self) -> None:
@@ -270,7 +264,8 @@ class Pipelines:
         trials = self._trials = self.deployment.try_both_releases()
         self._add("staged", self._baseline.judge(trials, pre_deploy.report.output))
         self._add("staged", judge_warnings(trials, pre_deploy.report.output))
-        self.dangling_keys = self._baseline.find_dangling_keys(trials)
+        dangling_keys = self._baseline.find_dangling_keys(trials)
+        self._add("staged", [(Kind.DANGLING_KEY, dangling_keys)])
         run = self.deployment.migrate()
         if run.has_succeeded and has_rollback:
             self.run_rollback(pre_deploy.before if error else self._django.before)
@@ -328,8 +323,6 @@ class Pipelines:
             self.deployment.begin(FIRST_ROWS)
             report = self.deployment.check_migrations()
             self._add("check", judge_warnings(self._trials, report.output))
-            if Harm.DANGLING_KEYS not in find_announced(report.output):
-                self._add("check", [(Kind.DANGLING_KEY, self.dangling_keys)])
 
     def run_redo(self, earlier: Rollout) -> None:
         """Begin to roll back both releases of a case, and then go forward again."""

@@ -33,7 +33,7 @@ class Kind(StrEnum):
     LARGEST_IN_CONVERSION = "a release can't write its largest values in a conversion"
     NOT_PROVIDED = "the new release lacks a permission, an extension or a collation"
     DELETION_LOSES = "a deletion loses other rows"
-    DANGLING_KEY = "a deletion leaves a dangling key, unannounced"
+    DANGLING_KEY = "a deletion leaves a dangling key"
     INVALID_ROW = "a forbidden row gets in"
     UNTRUE_WARNING = "a warning is untrue"
     RENAME_CHANGES_VERDICT = "a harmless rename changes a verdict"

@@ -329,11 +329,11 @@ def render_migration(
             arguments += f", where=models.Q({name}__isnull=True)"
             operations = f"operations.Backfill({arguments})"
         case changes.FillWithRunPython(name=name, value=value, stage=stage):
-            attributes = f"stage = {_render_stage(stage)}"
+            attributes = _declare(stage)
             arguments = f"model={label!r}, name={name!r}, value={value}"
             operations = _render_run_python("fill_nulls", arguments)
         case changes.SaveAllRows(stage=stage):
-            attributes = f"stage = {_render_stage(stage)}"
+            attributes = f"{_declare(stage)}\n    # syzygy: ignore[stale-save]"
             operations = _render_run_python("save_all_rows", f"model={label!r}")
         case changes.HandWritten():
             operations = _render_recipe(change, subject)
@@ -399,6 +399,13 @@ def join_migrations(migrations: list[str]) -> str:
         dependencies=dependencies,
         operations=",\n        ".join(operations),
     )
+
+
+def _declare(stage: DeclaredStage) -> str:
+    """Return the line that declares a data migration's stage, or accepts any stage."""
+    if stage is DeclaredStage.NONE:
+        return "# syzygy: ignore[undeclared-stage]"
+    return f"stage = {_render_stage(stage)}"
 
 
 def _render_stage(stage: DeclaredStage) -> str:

@@ -151,7 +151,10 @@ def test_conversion_is_not_mistaken_for_a_forbidden_order(books: Books) -> None:
     books.deploy("'Emma', 7, 1", pages=number, stock=number.clone())
     books.add(migrations.AddField("Book", "total", number.clone()))
     copy = "UPDATE shop_book SET total = pages"
-    books.add(migrations.RunSQL(copy, "UPDATE shop_book SET pages = total"))
+    books.add(
+        migrations.RunSQL(copy, "UPDATE shop_book SET pages = total"),
+        stage=Stage.PRE_DEPLOY,
+    )
     books.add(migrations.AlterModelOptions("Book", {"ordering": ["title"]}))
     books.add(
         migrations.AddField("Book", "units", number.clone()),

@@ -62,7 +62,10 @@ def remove_and_insert(books: Books, field: models.Field) -> Any:
         pytest.param(models.DateField(default=""), dt.date(1970, 1, 1), id="invalid"),
         pytest.param(char(1, default="Pending"), "", id="too long"),
         pytest.param(char(1, default=False), "", id="too long as text"),
-        pytest.param(char(32, default=uuid.uuid4), "", id="too long with hyphens"),
+        pytest.param(
+            char(32, default=uuid.UUID(int=1)), "", id="too long with hyphens"
+        ),
+        pytest.param(char(36, default=uuid.uuid4), None, id="random"),
         pytest.param(models.PositiveIntegerField(default=-1), 0, id="negative"),
         pytest.param(
             models.SmallIntegerField(default=100_000),

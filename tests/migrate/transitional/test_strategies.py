@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import uuid
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from operator import attrgetter
@@ -183,7 +184,8 @@ def read_and_write_with(*releases: ModelUser) -> None:
             lacking = {
                 f
                 for _, f in release.find_invalid_values()
-                if not (f.related_model or is_distinct(f))
+                # A removed field is NULL if rows can't share its default.
+                if not (f.related_model or is_distinct(f) or f.default is uuid.uuid4)
             }
             for field in lacking:  # Only where another release may write None.
                 assert any((each.find(field) or field).null for each in releases), field
@@ -211,8 +213,7 @@ class PreparedDeployment:
         ]
         for step in change.steps:
             state = develop(project, state, step, disable_syzygy=bool(change.refused))
-        if change.has_gap:
-            project.accept_gaps()
+        change.accept_known_loss(project)
         self.new = ModelUser(state)
 
 

@@ -165,6 +165,7 @@ def test_replaced_default_of_a_key_waits_until_after_the_rollout(
     """The key may get shorter at the same time."""
     old = deploy(books, {"Book.code": char(8, primary_key=True, db_default="old")})
     edit(books, old, {"Book.code": char(length, primary_key=True, db_default="new")})
+    books.project.ignore("one-column")
 
     migrate("--pre-deploy")
 

@@ -1,0 +1,351 @@
+"""A column can't suit both releases, so one of them would get the wrong data."""
+
+from typing import Any
+
+import django
+import pytest
+from django.db import IntegrityError, migrations, models
+from django.db.migrations.loader import MigrationLoader
+from django.db.models import IntegerField, Value
+
+from syzygy import Stage
+from tests.support.books import Books
+from tests.support.commands import migrate, refusal, roll_out, run
+from tests.support.diagnostics import find_codes, find_diagnostics
+from tests.support.fields import char, refer
+from tests.support.relations import create
+from tests.support.sql import applied, column, execute, query
+
+needs_database_actions = pytest.mark.skipif(
+    django.VERSION < (6, 1), reason="DB_CASCADE needs Django 6.1."
+)
+
+
+class CodeField(models.Field):
+    """A field whose own argument decides the column's type."""
+
+    def __init__(self, *arguments: Any, width: int, **options: Any) -> None:
+        self.width = width
+        super().__init__(*arguments, **options)
+
+    def deconstruct(self) -> Any:
+        name, path, arguments, options = super().deconstruct()
+        return name, path, arguments, {**options, "width": self.width}
+
+    def db_type(self, connection: Any) -> str:
+        return f"varchar({self.width})"
+
+
+def load_manager(model: str) -> Any:
+    """Return a model's manager in the release that has the current migration files."""
+    return MigrationLoader(None).project_state().apps.get_model("shop", model).objects
+
+
+def key_to_shelf(action: str, **options: Any) -> models.Field:
+    return models.ForeignKey(
+        "shop.Shelf", getattr(models, action), null=True, **options
+    )
+
+
+def deploy_emma_on_a_shelf(books: Books, key: models.Field) -> None:
+    books.add(create("Shelf"))
+    books.deploy(shelf=key, pages=IntegerField(null=True))
+    books.execute_in_both("INSERT INTO shop_shelf (id) VALUES (1)")
+    books.insert(title="Emma", shelf_id=1)
+
+
+def read_error() -> str:
+    """Assert that both commands only fail with one-column, and return that error."""
+    assert find_codes(run("check_migrations", status=1), "error") == ["one-column"]
+    [error] = find_diagnostics(refusal(), "error")
+    assert "[one-column]" in error
+    return error
+
+
+def test_postponed_db_default_is_refused_until_the_new_release_has_a_default(
+    books: Books,
+) -> None:
+    books.deploy(stock=IntegerField(db_default=0))
+    old = load_manager("Book")
+    books.add(
+        migrations.AlterField("Book", "stock", IntegerField(db_default=1)),
+        stage=Stage.POST_DEPLOY,
+    )
+    assert "In the new release, give the field a default" in read_error()
+
+    books.correct(
+        migrations.AlterField("Book", "stock", IntegerField(db_default=1, default=1)),
+        stage=Stage.POST_DEPLOY,
+    )
+    migrate("--pre-deploy")
+    old.create(title="old")
+    load_manager("Book").create(title="new")
+    migrate()
+
+    assert column("stock") == [0, 1]
+
+
+def test_early_db_default_is_refused_until_the_old_release_has_a_default(
+    books: Books,
+) -> None:
+    books.deploy(stock=IntegerField(db_default=0))
+    change = migrations.AlterField("Book", "stock", IntegerField(db_default=1))
+    books.add(change, stage=Stage.PRE_DEPLOY)
+    assert "In the old release, give the field a default" in read_error()
+
+    books.correct(
+        migrations.AlterField("Book", "stock", IntegerField(db_default=0, default=0))
+    )
+    roll_out()
+    old = load_manager("Book")
+    books.add(change, stage=Stage.PRE_DEPLOY)
+    migrate("--pre-deploy")
+    old.create(title="old")
+    load_manager("Book").create(title="new")
+    migrate()
+
+    assert column("stock") == [0, 1]
+
+
+def test_db_default_without_a_stage_is_fixed_as_advised(books: Books) -> None:
+    books.deploy(stock=IntegerField(db_default=0))
+    old = load_manager("Book")
+    books.add(migrations.AlterField("Book", "stock", IntegerField(db_default=1)))
+    assert "In the new release, give the field a default" in read_error()
+
+    books.correct(
+        migrations.AlterField("Book", "stock", IntegerField(db_default=1, default=1))
+    )
+    migrate("--pre-deploy")
+    old.create(title="old")
+    load_manager("Book").create(title="new")
+    migrate()
+
+    assert column("stock") == [0, 1]
+
+
+def test_accepted_db_default_gives_the_new_release_the_old_value(books: Books) -> None:
+    books.deploy(stock=IntegerField(db_default=0))
+    change = migrations.AlterField("Book", "stock", IntegerField(db_default=1))
+    books.add(change, stage=Stage.POST_DEPLOY)
+    assert "# syzygy: ignore[one-column]" in read_error()
+
+    books.correct(change, stage=Stage.POST_DEPLOY, ignore="one-column")
+    migrate("--pre-deploy")
+    load_manager("Book").create(title="new")
+
+    assert column("stock") == [0]
+
+
+def test_plain_migrate_changes_a_db_default(books: Books) -> None:
+    books.deploy(stock=IntegerField(db_default=0))
+    books.add(migrations.AlterField("Book", "stock", IntegerField(db_default=1)))
+
+    migrate()
+
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (IntegerField(), IntegerField(db_default=1)),
+        (IntegerField(db_default=1), IntegerField()),
+        (IntegerField(db_default=Value(1)), IntegerField(db_default=1)),
+    ],
+    ids=["added", "removed", "unwrapped"],
+)
+def test_single_db_default_is_accepted(
+    books: Books, old: models.Field, new: models.Field
+) -> None:
+    books.deploy(stock=old)
+    books.add(migrations.AlterField("Book", "stock", new))
+
+    roll_out()
+
+    books.assert_same_as_django()
+
+
+def test_new_field_can_change_its_db_default(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.AddField("Book", "stock", IntegerField(db_default=0)))
+    books.add(
+        migrations.AlterField("Book", "stock", IntegerField(db_default=1)),
+        stage=Stage.PRE_DEPLOY,
+    )
+
+    migrate("--pre-deploy")
+    load_manager("Book").create(title="new")
+
+    assert column("stock") == [1]
+
+
+@needs_database_actions
+@pytest.mark.parametrize(
+    ("old", "new", "release"),
+    [("DO_NOTHING", "DB_CASCADE", "old"), ("DB_CASCADE", "DO_NOTHING", "new")],
+)
+def test_switch_between_do_nothing_and_a_database_action_is_refused(
+    books: Books, old: str, new: str, release: str
+) -> None:
+    deploy_emma_on_a_shelf(books, key_to_shelf(old))
+    books.add(migrations.AlterField("Book", "shelf", key_to_shelf(new)))
+
+    error = read_error()
+
+    assert f"The {release} release has DO_NOTHING" in error
+    assert "ON DELETE CASCADE" in error
+
+
+@needs_database_actions
+def test_do_nothing_becomes_a_database_action_by_way_of_protect(books: Books) -> None:
+    deploy_emma_on_a_shelf(books, key_to_shelf("DO_NOTHING"))
+    books.add(migrations.AlterField("Book", "shelf", key_to_shelf("PROTECT")))
+    roll_out()
+    old_shelves = load_manager("Shelf")
+    books.add(migrations.AlterField("Book", "shelf", key_to_shelf("DB_CASCADE")))
+
+    migrate("--pre-deploy")
+
+    with pytest.raises(IntegrityError):
+        old_shelves.all().delete()
+    assert column("title") == ["Emma"]
+
+    load_manager("Shelf").all().delete()
+    assert column("title") == []
+
+
+@pytest.mark.parametrize(
+    "action", ["DO_NOTHING", pytest.param("DB_CASCADE", marks=needs_database_actions)]
+)
+def test_key_that_the_database_enforces_is_removed_by_way_of_cascade(
+    books: Books, action: str
+) -> None:
+    deploy_emma_on_a_shelf(books, key_to_shelf(action))
+    books.add(migrations.RemoveField("Book", "shelf"))
+    assert "with an on_delete such as CASCADE or PROTECT" in read_error()
+
+    books.correct(migrations.AlterField("Book", "shelf", key_to_shelf("CASCADE")))
+    roll_out()
+    old_shelves = load_manager("Shelf")
+    books.add(migrations.RemoveField("Book", "shelf"))
+    migrate("--pre-deploy")
+    load_manager("Book").create(title="Kim")
+    old_shelves.all().delete()
+    migrate()
+
+    assert column("title") == ["Kim"]
+
+
+def test_cascade_in_the_same_deployment_does_not_help_the_old_release(
+    books: Books,
+) -> None:
+    deploy_emma_on_a_shelf(books, key_to_shelf("DO_NOTHING"))
+    books.add(migrations.AlterField("Book", "shelf", key_to_shelf("CASCADE")))
+    books.add(migrations.RemoveField("Book", "shelf"))
+
+    assert "The constraint on shop.book.shelf is dropped" in read_error()
+
+
+def test_key_without_a_constraint_can_be_removed(books: Books) -> None:
+    deploy_emma_on_a_shelf(books, key_to_shelf("DO_NOTHING", db_constraint=False))
+    books.add(migrations.RemoveField("Book", "shelf"))
+
+    roll_out()
+
+    books.assert_same_as_django()
+
+
+def test_model_with_a_key_that_does_nothing_can_be_deleted(books: Books) -> None:
+    deploy_emma_on_a_shelf(books, key_to_shelf("DO_NOTHING"))
+    books.add(migrations.RemoveField("Book", "shelf"), migrations.DeleteModel("Book"))
+
+    roll_out()
+
+    assert applied() == ["0001", "0002", "0003"]
+
+
+def test_postponed_argument_of_a_custom_field_needs_its_own_migration(
+    books: Books,
+) -> None:
+    books.deploy(code=CodeField(width=2), pages=IntegerField(null=True))
+    old = load_manager("Book")
+    widen = migrations.AlterField("Book", "code", CodeField(width=9))
+    books.add(widen, migrations.RemoveField("Book", "pages"))
+    assert "The change to width is postponed" in read_error()
+
+    books.correct(widen, stage=Stage.PRE_DEPLOY)
+    books.add(migrations.RemoveField("Book", "pages"))
+    migrate("--pre-deploy")
+    old.create(title="old", code="12", pages=1)
+    load_manager("Book").create(title="new", code="123456789")
+    migrate()
+
+    assert column("code") == ["12", "123456789"]
+
+
+def test_custom_field_can_be_declared_to_shrink_after_the_rollout(books: Books) -> None:
+    books.deploy(code=CodeField(width=9))
+    books.add(
+        migrations.AlterField("Book", "code", CodeField(width=2)),
+        stage=Stage.POST_DEPLOY,
+    )
+
+    roll_out()
+
+    books.assert_same_as_django()
+
+
+def test_ordinary_argument_of_a_custom_field_can_be_postponed(books: Books) -> None:
+    books.deploy(code=CodeField(width=2), note=char())
+    books.add(
+        migrations.AlterField("Book", "code", CodeField(width=2, help_text="Code")),
+        migrations.RemoveField("Book", "note"),
+    )
+
+    roll_out()
+
+    books.assert_same_as_django()
+
+
+def deploy_books_with_shelves_through_placements(books: Books) -> None:
+    books.add(create("Shelf"))
+    books.deploy()
+    books.add(
+        create("Placement", book=refer("shop.Book"), shelf=refer("shop.Shelf")),
+        create("Loan", book=refer("shop.Book"), shelf=refer("shop.Shelf")),
+        migrations.AddField("Book", "shelves", shelves_through("shop.Placement")),
+    )
+    migrate()
+    execute("INSERT INTO shop_shelf (id) VALUES (1)")
+
+
+def shelves_through(model: str, **options: Any) -> models.Field:
+    return models.ManyToManyField("shop.Shelf", through=model, **options)
+
+
+def test_other_through_model_needs_a_new_field(books: Books) -> None:
+    deploy_books_with_shelves_through_placements(books)
+    old = load_manager("Book")
+    books.add(migrations.AlterField("Book", "shelves", shelves_through("shop.Loan")))
+    assert "Add a new field instead" in read_error()
+
+    lenders = shelves_through("shop.Loan", related_name="loans")
+    books.correct(migrations.AddField("Book", "lenders", lenders))
+    migrate("--pre-deploy")
+    old.create(title="Emma").shelves.add(1)
+    emma = load_manager("Book").get()
+    emma.lenders.set(emma.shelves.all())
+
+    assert query("SELECT shelf_id FROM shop_placement") == [(1,)]
+    assert query("SELECT shelf_id FROM shop_loan") == [(1,)]
+
+
+def test_field_that_keeps_its_through_model_can_be_altered(books: Books) -> None:
+    deploy_books_with_shelves_through_placements(books)
+    shelves = shelves_through("shop.placement", blank=True)
+    books.add(migrations.AlterField("Book", "shelves", shelves))
+
+    roll_out()
+
+    books.assert_same_as_django()
