@@ -23,6 +23,7 @@ from django.db.models import CASCADE, F, Field, Q
 from django.db.models.functions import Cast, Lower, Now, Random
 from django.utils import timezone
 
+from syzygy import Stage
 from syzygy.analysis.fields import has_db_index
 from syzygy.database.backends import base
 from syzygy.database.backends.mysql.server import get_version
@@ -353,6 +354,7 @@ def test_update_under_the_lock_of_an_earlier_operation_is_predicted(
     books.add(
         migrations.AddField("Book", "size", models.IntegerField(null=True)),
         migrations.RunSQL("UPDATE shop_book SET size = 1", ""),
+        stage=Stage.PRE_DEPLOY,
     )
 
     [warning] = find_warnings(run("check_migrations", "--all"), "long-lock")
