@@ -33,6 +33,8 @@ def find_statements(text: CodeText, nodes: Iterable[ast.AST]) -> list[ParsedStat
                 assembled.add(_assemble(value) + _GAP)
             case ast.JoinedStr() | ast.BinOp(op=ast.Add()) if node not in pieces:
                 assembled.add(_assemble(node))
+            case ast.Call(ast.Attribute(ast.Constant(), "join")) if node not in pieces:
+                assembled.add(_assemble(node))
             case _:
                 continue
         pieces.update(ast.walk(node))
@@ -58,4 +60,9 @@ def _assemble(node: ast.AST) -> str:
             return "".join(map(_assemble, pieces))
         case ast.BinOp(left, ast.Add(), right):
             return _assemble(left) + _assemble(right)
+        case ast.Call(
+            ast.Attribute(ast.Constant(str(separator)), "join"),
+            [ast.List(pieces) | ast.Tuple(pieces)],
+        ):
+            return separator.join(map(_assemble, pieces))
     return _GAP

@@ -22,6 +22,7 @@ _KEEP_ROWS = {
     "annotate",
     "db_manager",
     "defer",
+    "get_queryset",
     "iterator",
     "only",
     "order_by",
@@ -34,6 +35,7 @@ _KEEP_ROWS = {
 _SELECT_ROWS = {"distinct", "exclude", "extra", "filter"}
 _FETCH_ROW = {"earliest", "first", "get", "last", "latest"}
 _SEED_ROW = {"get_or_create", "update_or_create"}
+_DATA_FORMATS = {"json", "tomllib", "yaml"}
 _CONTAINER_TYPES = {dict, frozenset, list, set, str, tuple}
 _CONTAINER_NAMES = {"Counter", "OrderedDict", "defaultdict", "dict", "list", "set"}
 
@@ -46,13 +48,14 @@ class Kind(Enum):
     # A queryset without a filter, and one that may have a filter.
     ALL_ROWS = auto()
     SOME_ROWS = auto()
-    # A row that's loaded from the database, and one that may have just been created.
+    # A row that's loaded from the database, one that may have just been created, and
+    # one that's certainly new. A list of new rows counts as the last.
     ROW = auto()
     SEEDED_ROW = auto()
     NEW_ROW = auto()
     # A dictionary, list, or set, which may hold anything.
     CONTAINER = auto()
-    # Data that's written out in the code or loaded from JSON, or any part of it.
+    # Data that's written out in the code or loaded from a file, or any part of it.
     CONSTANT = auto()
     UNKNOWN = auto()
 
@@ -77,8 +80,8 @@ _Variable = tuple[FunctionType, str]
 class Code:
     """The syntax trees of a function and its helpers.
 
-    The order of statements is ignored, so a variable may hold any of the values that
-    are assigned to it.
+    A variable may hold any of the values that are assigned to it, unless it's used
+    right after an assignment in the same block.
     """
 
     def __init__(self, functions: Iterable[FunctionType]) -> None:
@@ -95,8 +98,13 @@ class Code:
         # The expressions that are assigned to each variable. None is an unknown one.
         self._sources: dict[_Variable, list[ast.expr | None]] = defaultdict(list)
         self._values: dict[_Variable, set[Value]] = {}
+        # The last assignment before each use of a variable, where that's certain.
+        self._latest: dict[ast.AST, ast.expr] = {}
+        self._evaluated: dict[ast.expr, set[Value]] = {}
         assigned: dict[ast.AST, list[ast.expr]] = defaultdict(list)
         for node in self.nodes:
+            for block in "body", "orelse":
+                self._latest |= _find_latest(getattr(node, block, None))
             for target, source in self._find_assignments(node):
                 assigned[target].append(source)
         for node, function in self._functions.items():
@@ -117,6 +125,12 @@ class Code:
     def evaluate(self, node: ast.AST | None) -> set[Value]:
         """Return everything that an expression may evaluate to."""
         match node:
+            case ast.Name() if node in self._latest:
+                source = self._latest[node]
+                if source not in self._evaluated:
+                    self._evaluated[source] = {_UNKNOWN}  # A helper may be recursive.
+                    self._evaluated[source] = self.evaluate(source)
+                return self._evaluated[source]
             case ast.Name(name):
                 return self._look_up(self._functions[node], name)
             case ast.Attribute(owner, name):
@@ -125,6 +139,8 @@ class Code:
                 return {_get_item(item, index) for item in self.evaluate(owner)}
             case ast.Call():
                 return self._call(node)
+            case ast.List([item, *_]) | ast.ListComp(item) if self._is_new_row(item):
+                return self.evaluate(item)
             case ast.Dict() | ast.List() | ast.Set() | ast.Tuple():
                 parts = list(ast.walk(node))
                 has_names = any(isinstance(part, ast.Name) for part in parts)
@@ -139,11 +155,16 @@ class Code:
         """Return the kinds of value that an expression may evaluate to."""
         return {value.kind for value in self.evaluate(node)}
 
+    def _is_new_row(self, node: ast.expr) -> bool:
+        return isinstance(node, ast.Call) and self.get_kinds(node) == {Kind.NEW_ROW}
+
     def _find_assignments(self, node: ast.AST) -> Iterator[tuple[ast.AST, ast.expr]]:
         """Yield each variable or parameter that a node sets, along with its value."""
         match node:
             case ast.Assign([target], value):
                 yield from _unpack(target, value)
+            case ast.arguments(kwarg=ast.arg() as keywords):
+                yield keywords, ast.Dict([], [])
             case ast.For(target, items) | ast.comprehension(target, items):
                 yield from _unpack(target, _make_item(items))
             case ast.Call(ast.Name("for_each_batch"), [rows, callback]):
@@ -173,7 +194,9 @@ class Code:
         match call.func:
             case ast.Attribute(_, "get_model"):
                 return {Value(Kind.MODEL, _read_model_key(call))}
-            case ast.Attribute(ast.Name("json"), "load" | "loads"):
+            case ast.Attribute(ast.Name(module), "load" | "loads" | "safe_load") if (
+                module in _DATA_FORMATS
+            ):
                 return {Value(Kind.CONSTANT)}
             case ast.Attribute(owner, method):
                 owners = self.evaluate(owner)
@@ -192,6 +215,28 @@ class Code:
             else _UNKNOWN
             for item in self.evaluate(call.func)
         }
+
+
+def _find_latest(block: object) -> dict[ast.AST, ast.expr]:
+    """Map the variables that a block's statements use to their latest values."""
+    latest: dict[ast.AST, ast.expr] = {}
+    values: dict[str, ast.expr] = {}
+    for statement in block if isinstance(block, list) else ():
+        names = [node for node in ast.walk(statement) if isinstance(node, ast.Name)]
+        if not isinstance(statement, ast.Assign):
+            for name in names:
+                if isinstance(name.ctx, ast.Store):
+                    values.pop(name.id, None)
+        # A nested function runs later, and its parameters may hide the variables.
+        if not isinstance(statement, ast.FunctionDef):
+            latest |= {name: values[name.id] for name in names if name.id in values}
+        for name in names:
+            if isinstance(name.ctx, ast.Store):
+                values.pop(name.id, None)
+        match statement:
+            case ast.Assign([ast.Name(variable)], value):
+                values[variable] = value
+    return latest
 
 
 def _make_item(items: ast.expr) -> ast.expr:
@@ -217,7 +262,7 @@ def _describe(value: object) -> Value:
 
 def _read_model_key(call: ast.Call) -> ModelKey | None:
     """Return the model in ``get_model("shop", "Book")``, unless it's computed."""
-    match call.args:
+    match [*call.args, *(keyword.value for keyword in call.keywords)]:
         case [ast.Constant(str(label))]:
             app_label, _, name = label.partition(".")
             return app_label, name.lower()
@@ -239,7 +284,8 @@ def _get_item(owner: Value, index: ast.expr) -> Value:
         is_slice = isinstance(index, ast.Slice)
         return Value(Kind.SOME_ROWS if is_slice else Kind.ROW, owner.model)
     # get_or_create() returns its row in a tuple.
-    return owner if owner.kind in {Kind.CONSTANT, Kind.SEEDED_ROW} else _UNKNOWN
+    is_kept = owner.kind in {Kind.CONSTANT, Kind.NEW_ROW, Kind.SEEDED_ROW}
+    return owner if is_kept else _UNKNOWN
 
 
 def _call_method(owner: Value, method: str, call: ast.Call) -> Value:
@@ -259,6 +305,6 @@ def _call_method(owner: Value, method: str, call: ast.Call) -> Value:
         return Value(Kind.ROW, owner.model)
     if method in _SEED_ROW:
         return Value(Kind.SEEDED_ROW, owner.model)
-    if method in {"create", "model"}:
+    if method.startswith("create") or method == "model":
         return Value(Kind.NEW_ROW, owner.model)
     return _UNKNOWN
