@@ -168,6 +168,7 @@ def test_default_that_survives_is_accepted(
         migrations.AddField("Book", "place", IntegerField(default=1)),
         set_default,
         stage=Stage.PRE_DEPLOY,
+        atomic=False,
     )
 
     roll_out()

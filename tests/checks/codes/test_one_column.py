@@ -54,11 +54,11 @@ def deploy_emma_on_a_shelf(books: Books, key: models.Field) -> None:
     books.insert(title="Emma", shelf_id=1)
 
 
-def read_error() -> str:
-    """Assert that both commands only fail with one-column, and return that error."""
-    assert find_codes(run("check_migrations", status=1), "error") == ["one-column"]
+def read_error(code: str = "one-column") -> str:
+    """Assert that both commands only fail with this code, and return that error."""
+    assert find_codes(run("check_migrations", status=1), "error") == [code]
     [error] = find_diagnostics(refusal(), "error")
-    assert "[one-column]" in error
+    assert f"[{code}]" in error
     return error
 
 
@@ -223,7 +223,9 @@ def test_key_that_the_database_enforces_is_removed_by_way_of_cascade(
 ) -> None:
     deploy_emma_on_a_shelf(books, key_to_shelf(action))
     books.add(migrations.RemoveField("Book", "shelf"))
-    assert "with an on_delete such as CASCADE or PROTECT" in read_error()
+    assert "with an on_delete such as CASCADE or PROTECT" in read_error(
+        "removed-foreign-key"
+    )
 
     books.correct(migrations.AlterField("Book", "shelf", key_to_shelf("CASCADE")))
     roll_out()
@@ -244,7 +246,9 @@ def test_cascade_in_the_same_deployment_does_not_help_the_old_release(
     books.add(migrations.AlterField("Book", "shelf", key_to_shelf("CASCADE")))
     books.add(migrations.RemoveField("Book", "shelf"))
 
-    assert "The constraint on shop.book.shelf is dropped" in read_error()
+    assert "The constraint on shop.book.shelf is dropped" in read_error(
+        "removed-foreign-key"
+    )
 
 
 def test_key_without_a_constraint_can_be_removed(books: Books) -> None:

@@ -252,7 +252,7 @@ def test_database_does_not_cascade_along_a_removed_field(
 ) -> None:
     """The key's removal is postponed, but deleting the shelf must spare its book."""
     deploy_book_on_a_shelf(books, title="a", on_delete=vars(models)["DB_CASCADE"])
-    books.add(migrations.RemoveField("Book", "shelf"), ignore="one-column")
+    books.add(migrations.RemoveField("Book", "shelf"), ignore="removed-foreign-key")
 
     migrate("--pre-deploy")
     execute("DELETE FROM shop_shelf")

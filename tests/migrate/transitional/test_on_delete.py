@@ -130,7 +130,7 @@ def test_cascade_through_a_deleted_model_spares_the_rows_that_stay(
     books.add(
         migrations.RemoveField("Book", "shelf"),
         migrations.DeleteModel("Shelf"),
-        ignore="one-column",
+        ignore="removed-foreign-key",
     )
 
     migrate("--pre-deploy")
@@ -144,10 +144,12 @@ def test_end_of_a_cascade_is_refused_until_it_is_accepted(books: Books) -> None:
     deploy_one_book_on_each_of_two_shelves(books, key_to_shelf("DB_CASCADE", null=True))
     books.add(migrations.RemoveField("Book", "shelf"))
 
-    [error] = find_diagnostics(run("check_migrations", status=1), "error", "one-column")
+    [error] = find_diagnostics(
+        run("check_migrations", status=1), "error", "removed-foreign-key"
+    )
     assert "shop.book.shelf is dropped before the rollout" in error
 
-    books.correct(migrations.RemoveField("Book", "shelf"), ignore="one-column")
+    books.correct(migrations.RemoveField("Book", "shelf"), ignore="removed-foreign-key")
     migrate("--pre-deploy")
     execute("DELETE FROM shop_shelf WHERE id = 1")
     assert column("shelf_id") == [1, 2]
