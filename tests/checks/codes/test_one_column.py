@@ -132,7 +132,7 @@ def test_accepted_db_default_gives_the_new_release_the_old_value(books: Books) -
 
     books.correct(change, stage=Stage.POST_DEPLOY, ignore="one-column")
     migrate("--pre-deploy")
-    load_manager("Book").create(title="new")
+    execute("INSERT INTO shop_book (title) VALUES ('new release')")
 
     assert column("stock") == [0]
 
