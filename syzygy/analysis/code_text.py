@@ -37,7 +37,8 @@ _CHANGING_SCHEMA = {
 # The names of functions and modules that generate random values.
 _RANDOM = re.compile(
     r"random|^rand(int|range|bytes)|^secrets$|^token_(hex|bytes|urlsafe)"
-    r"|uuid[14678]|shortuuid|ulid|nanoid|(generate|make|new)_?(\w+_)?(key|secret|token)",
+    r"|uuid[14678]|shortuuid|ulid|nanoid"
+    r"|(generate|make|new)_?(\w+_)?(key|secret|token)(?!s)",
     re.IGNORECASE,
 )
 

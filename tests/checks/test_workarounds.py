@@ -147,7 +147,7 @@ def test_comment_for_a_copy_is_offered_once(books: Books) -> None:
     add = 'migrations.AddField("book", "total", models.IntegerField(null=True))'
     copy = 'migrations.RunSQL("UPDATE shop_book SET total = pages", "")'
     remove = 'migrations.RemoveField("book", "pages")'
-    write(books, 2, f"{add}, {copy}")
+    write(books, 2, f"{add}, {copy}", "stage = Stage.PRE_DEPLOY")
     write(books, 3, remove)
 
     pattern = r"# syzygy: ignore\[copy-then-drop.*"

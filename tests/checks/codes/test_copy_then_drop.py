@@ -15,6 +15,7 @@ from syzygy.operations import Backfill
 from tests.support.books import Books
 from tests.support.commands import migrate, refusal, run
 from tests.support.diagnostics import (
+    find_codes,
     find_diagnostics,
     find_places,
     find_warnings,
@@ -1083,7 +1084,7 @@ def test_rename_does_not_hide_a_copy(books: Books, rename: str, drop: str) -> No
     assert "shop.0002_step mentions and may copy shop." in refusal()
 
 
-def test_copy_without_a_declared_stage_gets_only_one_error(books: Books) -> None:
+def test_copy_without_a_declared_stage_gets_both_errors_at_once(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.add(
@@ -1092,7 +1093,7 @@ def test_copy_without_a_declared_stage_gets_only_one_error(books: Books) -> None
     )
     books.add(migrations.RemoveField("book", "pages"))
 
-    assert refusal().count("error[") == 1
+    assert find_codes(refusal(), "error") == ["undeclared-stage", "copy-then-drop"]
 
 
 @pytest.mark.parametrize("number", [2, 3], ids=["on the copy", "on the drop"])
