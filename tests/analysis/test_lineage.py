@@ -248,7 +248,7 @@ def test_copying_a_field_and_then_removing_it_is_rejected(
     books.deploy(options={"db_table": "shop_book"}, size=size)
     books.insert(title="a", size=1)
     books.insert(title="b", size=2)
-    books.add(migrations.RunPython(copy_size_to_title))
+    books.add(migrations.RunPython(copy_size_to_title), stage=Stage.PRE_DEPLOY)
     model, name = add_rename_migration(books, rename)
     books.add(migrations.RemoveField(model, name))
 

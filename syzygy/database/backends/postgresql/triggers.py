@@ -85,8 +85,8 @@ _FIND_UPDATE_TRIGGERS = """
     FROM pg_trigger
     JOIN pg_proc ON pg_proc.oid = tgfoid
     JOIN pg_language ON pg_language.oid = prolang
-    WHERE to_regclass(%s) IN (
-        SELECT tgrelid UNION SELECT relid FROM pg_partition_ancestors(tgrelid)
+    WHERE tgrelid = ANY(
+        ARRAY(SELECT relid FROM pg_partition_tree(to_regclass(%s))) || to_regclass(%s)
     )
     AND tgtype & 16 = 16 AND tgattr = '' AND tgenabled IN ('O', 'A')
     AND lanname <> 'internal'
@@ -118,9 +118,8 @@ class PostgreSQLTriggers(Triggers):
         return dict(self.backend.query_rows(_FIND_CODE, self.quote(table)))
 
     def find_changing(self, table: str) -> list[str]:
-        triggers = dict(
-            self.backend.query_rows(_FIND_UPDATE_TRIGGERS, self.quote(table))
-        )
+        quoted = self.quote(table)
+        triggers = dict(self.backend.query_rows(_FIND_UPDATE_TRIGGERS, quoted, quoted))
         readable = {name: code for name, code in triggers.items() if code is not None}
         unreadable = [name for name in triggers if name not in readable]
         name = re.escape(self.backend.unquote(table))
