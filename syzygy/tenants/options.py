@@ -59,6 +59,8 @@ def as_arguments(options: Mapping[str, Any]) -> list[str]:
     if options["waited_for"]:
         waited_for = json.dumps(options["waited_for"])
         arguments.append(f"--waited-for={waited_for}")
+    if options["scope"] is not None:
+        arguments.append(f"--scope={json.dumps(options['scope'])}")
     if options["progress_file"]:
         arguments.append(f"--progress-file={options['progress_file']}")
     return arguments

@@ -1,11 +1,13 @@
 """Run a planner's steps, finishing each one before the next is planned."""
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, closing, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 
 from django.core.management.base import OutputWrapper
+from django.db import DatabaseError
 from django.db.migrations.state import ProjectState
 
+from syzygy.database.backends.errors import is_duplicate_name
 from syzygy.database.backends.timeouts import get_lock_timeouts
 from syzygy.diagnostics import Diagnostic
 from syzygy.migrate.execution.long_locks import LongLockGuard
@@ -105,7 +107,8 @@ class Executor:
             self._run_all(self.planner.steps(state))
             self._record_replacements()
             if self.database.is_in_use:
-                self.deployment_recorder.end()
+                is_new_release = self.release_recorder.is_first_run
+                self.deployment_recorder.end(is_new_release=is_new_release)
             self.release_recorder.end()
         unfinished = interrupted.find_pending(
             self.journal, self.loader.applied_migrations
@@ -168,6 +171,7 @@ class Executor:
             self.long_locks.check_step(planned)
         self.deployment_recorder.begin_step(step)
         with (
+            self._disowning_duplicates(step),
             self.reporter.reporting(step, planned),
             self.receivers.watching(step),
             # A migration may have the project's own code. See steps/strict_mode.py.
@@ -176,6 +180,15 @@ class Executor:
             step.run()
         if step.is_pending_work:
             self.has_changed_database = True
+
+    @contextmanager
+    def _disowning_duplicates(self, step: Step) -> Iterator[None]:
+        try:
+            yield
+        except DatabaseError as error:
+            if is_duplicate_name(error) and not self.connection.in_atomic_block:
+                self.deployment_recorder.disown(step)
+            raise
 
     def _record_replacements(self) -> None:
         """Mark each squashed migration as applied if all the ones it replaces are."""

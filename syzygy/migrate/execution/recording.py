@@ -6,6 +6,7 @@ from syzygy.constants import Stage
 from syzygy.database.journal import releases
 from syzygy.database.journal.deployments import DeploymentTracker
 from syzygy.database.journal.records import ReleaseRecord, Status
+from syzygy.migrate.planning import called_off
 from syzygy.migrate.planning.journal_steps import recording_release, records_release
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
@@ -39,6 +40,11 @@ class ReleaseRecorder:
                     record = releases.record_release(self.journal, previous)
                     releases.record_success(self.journal, record)
             self._record = releases.record_release(self.journal, migrations, label)
+
+    @property
+    def is_first_run(self) -> bool:
+        """Whether this release has never run ``migrate`` successfully before."""
+        return self._record is not None and self._record.position is None
 
     def _find_previous_releases(self) -> list[set[MigrationKey]]:
         """Return the old release's migrations, inferred from the database.
@@ -74,10 +80,14 @@ class DeploymentRecorder:
 
     def begin(self) -> None:
         """Record what the command is about to do, now that its checks have passed."""
+        pending_rollbacks.begin(self._describe_command())
+        self._begin_deployment()
+        called_off.record_start(self.planner)
+
+    def _begin_deployment(self) -> None:
         planner = self.planner
         schedule = planner.schedule
         rollback = planner.selection.rollback
-        pending_rollbacks.begin(self._describe_command())
         if rollback:
             self.tracker.set_status(rollback.deployments, Status.ROLLING_BACK)
             return
@@ -104,14 +114,30 @@ class DeploymentRecorder:
             key = get_key(run.migration)
             self.tracker.set_faked(key, is_faked=run.is_fake)
 
-    def end(self) -> None:
-        """Record that all steps have run."""
+    def disown(self, step: Step) -> None:
+        """Record a migration as faked, because its table or column already exists.
+
+        A retry resets that. But if someone records the migration by hand instead, a
+        rollback mustn't drop what was there before.
+        """
+        run = step.migration_run
+        if run and not run.is_backward and self.tracker.current:
+            key = get_key(run.migration)
+            if key not in self.journal.get_first_parts():
+                self.tracker.set_faked(key, is_faked=True)
+
+    def end(self, *, is_new_release: bool) -> None:
+        """Record that all steps have run.
+
+        ``is_new_release`` means that this release had never succeeded before.
+        """
         planner = self.planner
         recorder = planner.history.recorder
         rollback = planner.selection.rollback
         if planner.schedule.migration_plan:
             self.loader.applied_migrations = recorder.applied_migrations()
         recorder.forget_completed_parts()
+        called_off.record_end(planner, is_new_release=is_new_release)
         if not isinstance(planner, PostDeployPlanner):
             self.tracker.end_pre_deploy()
         elif rollback:

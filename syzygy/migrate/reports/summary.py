@@ -353,9 +353,9 @@ class Summary:
         for app_label, entries in entries_by_app.items():
             self._print_heading("Temporary changes kept for a newer release:")
             self._print_lines(f"  {capfirst(entry.describe())}" for entry in entries)
-            if app_label in pending_apps:
+            if app_label in pending_apps or loader.journal.get_pending_rollbacks():
                 # Don't suggest the command below, since it would also apply the app's
-                # pending migrations.
+                # pending migrations or cancel the rollback.
                 continue
             for _, last_name in loader.graph.leaf_nodes(app_label):
                 commands = NextCommands(self.executor, self.options)

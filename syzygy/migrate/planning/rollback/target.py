@@ -10,15 +10,18 @@ which migrations were faked and which deployments to close. ``guards.py`` also u
 to refuse a rollback that would unapply too much.
 """
 
+from dataclasses import replace
 from functools import partial
 
 from django.core.management import CommandError
 from django.db.migrations import Migration
 
 from syzygy import conf
+from syzygy.analysis.columns import get_name
 from syzygy.analysis.graph import MigrationKey, get_ancestry
 from syzygy.analysis.operation_info import Effect, analyze_migration
 from syzygy.constants import UNNAMED
+from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import History, Loader
 from syzygy.database.journal.records import (
     DeploymentRecord,
@@ -58,6 +61,9 @@ def find_rollback(loader: Loader, name: str) -> Rollback:
     positions = [record.position for record in records if record.position]
     history = loader.journal.get_since(0)
     runs = {key: run for record in history for key, run in record.migrations.items()}
+    for key in runs.keys() - kept:
+        if runs[key].is_faked and _was_dropped_by_hand(loader, key):
+            runs[key] = replace(runs[key], is_faked=False)
     # A new tenant gets all of its migrations at once, so only the public schema's
     # journal shows which of them were part of a deployment.
     deployed = set(runs).union(*(record.migrations for record in shared_history))
@@ -72,6 +78,22 @@ def find_rollback(loader: Loader, name: str) -> Rollback:
         bypassed=_find_bypassed(loader, shared_history, positions),
         runs=runs,
         deployments=[record for record in history if _ends(loader, record, kept)],
+    )
+
+
+def _was_dropped_by_hand(loader: Loader, key: MigrationKey) -> bool:
+    """Return whether an applied migration only removes columns that are all gone."""
+    if key not in loader.graph.nodes or key not in loader.applied_migrations:
+        return False
+    drops = [info.dropped for info in analyze_migration(loader.get_node(key))]
+    fields = [drop for drop in drops if drop and drop.name]
+    if not fields or fields != drops:
+        return False
+    state = loader.project_state(key, at_end=False)
+    catalog = get_backend(loader.journal.connection).catalog
+    names = [get_name(state, *field) for field in fields]
+    return all(
+        name and name.column and not catalog.read_column(*name) for name in names
     )
 
 

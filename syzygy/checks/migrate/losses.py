@@ -1,0 +1,50 @@
+"""Refuse a rollback, or a command that runs against one, if it may lose data.
+
+Unlike the losses in ``checks/losses.py``, these follow from the order of the commands
+rather than from a file. So they're accepted for one command, with ``--accept-loss``.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import NamedTuple, TypeAlias
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.constants import Stage
+from syzygy.diagnostics import DiagnosedError, Diagnostic, Level, Paragraph, Prose
+from syzygy.utils.output import format_migration
+
+# Returns the running command as it would be typed for a stage, without --accept-loss.
+FormatCommand: TypeAlias = Callable[[Stage], str]
+
+
+class Loss(NamedTuple):
+    """Something that a command may lose because of one migration."""
+
+    key: MigrationKey
+    # Identifies the kind of loss in JSON.
+    name: str
+    headline: str
+    advice: Prose
+
+
+def make_refusal(losses: Iterable[Loss], command: str) -> DiagnosedError:
+    """Return an error that lists losses and ends with the command that accepts them."""
+    diagnostics = [
+        Diagnostic(
+            Level.ERROR,
+            loss.headline,
+            name=loss.name,
+            location=format_migration(loss.key),
+            advice=loss.advice,
+        )
+        for loss in losses
+    ]
+    outcome = (
+        f"Nothing was changed. To go ahead and accept the loss, run:\n    {command}"
+    )
+    return DiagnosedError("This command may lose data.", diagnostics, outcome)
+
+
+def offer_both_commands(text: str, format_command: FormatCommand) -> Paragraph:
+    """Return advice to start over, followed by the command for each stage."""
+    stages = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
+    return Paragraph(text, code="\n".join(map(format_command, stages)))
