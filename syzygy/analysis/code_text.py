@@ -175,17 +175,26 @@ class CodeReader:
 
 
 def read_nodes(function: FunctionType) -> list[ast.AST]:
-    """Return a function's AST nodes, or an empty list if its source is unavailable.
-
-    Two lambdas on the same line can't be told apart, so asking for either one returns
-    the nodes of both.
-    """
+    """Return a function's AST nodes, or an empty list if its source is unavailable."""
     code = function.__code__
     linecache.checkcache(code.co_filename)
     source = "".join(linecache.getlines(code.co_filename, function.__globals__))
     definitions = _find_definitions(source).get((code.co_name, code.co_firstlineno), [])
+    if len(definitions) > 1:  # Several lambdas are on the same line.
+        definitions = [
+            node for node in definitions if _has_code(node, code)
+        ] or definitions
     nodes = [node for definition in definitions for node in ast.walk(definition)]
     return sorted(nodes, key=lambda node: getattr(node, "lineno", 0))
+
+
+def _has_code(definition: ast.AST, code: CodeType) -> bool:
+    """Return whether one of a code object's instructions spans a lambda's body."""
+    if not isinstance(definition, ast.Lambda):
+        return False
+    body = definition.body
+    span = body.lineno, body.end_lineno, body.col_offset, body.end_col_offset
+    return span in code.co_positions()
 
 
 # Cached because the same module may be parsed many times. For example, a database

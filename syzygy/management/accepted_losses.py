@@ -1,10 +1,11 @@
 """Handle ``migrate --accept-loss``: refuse the losses that the option doesn't name."""
 
 import shlex
+from collections.abc import Iterable, Iterator
 from functools import partial
 
 from syzygy.checks.migrate import late_jobs
-from syzygy.checks.migrate.losses import make_refusal
+from syzygy.checks.migrate.losses import Loss, make_refusal
 from syzygy.constants import Stage
 from syzygy.management.migrate_options import Options
 from syzygy.migrate.planning.planner import Planner
@@ -12,32 +13,41 @@ from syzygy.migrate.reports import next_commands
 from syzygy.utils.output import format_database_options, format_migration
 
 
-def refuse_losses(planner: Planner, options: Options) -> None:
-    """Raise a single ``CommandError`` that lists the losses that aren't accepted."""
-    if planner.selection.only_records or not planner.database.is_deployment:
+def find_losses(planner: Planner, options: Options) -> Iterator[Loss]:
+    """Yield what a command may lose, whether or not that's been accepted."""
+    selection = planner.selection
+    if options["prune"] or selection.only_records or not planner.database.is_deployment:
         return
     format_for_stage = partial(format_command, options)
-    losses = list(late_jobs.find_losses(planner, format_for_stage))
-    if planner.selection.goes_back:
+    yield from late_jobs.find_losses(planner, format_for_stage)
+    if selection.goes_back:
         # Imported here so that a deployment doesn't pay for it.
         from syzygy.checks.migrate import rollbacks
 
-        losses += rollbacks.find_losses(planner, format_for_stage)
+        yield from rollbacks.find_losses(planner, format_for_stage)
+
+
+def refuse_losses(losses: Iterable[Loss], options: Options) -> None:
+    """Raise a single ``CommandError`` that lists the losses that aren't accepted."""
     accepted = set(options["accept_loss"] or ())
     if refused := [
         item for item in losses if format_migration(item.key) not in accepted
     ]:
-        # Repeat the names that were given, which another tenant may need.
         names = accepted.union(format_migration(loss.key) for loss in refused)
         arguments = [word for name in sorted(names) for word in ("--accept-loss", name)]
         if options["plan"]:
             arguments.append("--plan")
-        raise make_refusal(refused, format_command(options, planner.stage, *arguments))
+        command = format_command(options, options["stage"], *arguments)
+        raise make_refusal(refused, command)
 
 
-def format_command(options: Options, stage: Stage, *extra: str) -> str:
+def format_command(
+    options: Options, stage: Stage, *extra: str, rollback_to: str = ""
+) -> str:
     """Return the command with these options as it would be typed for a stage."""
     arguments = next_commands.get_goal_arguments(options)
+    if rollback_to:
+        arguments = ["--rollback-to", rollback_to]
     if stage is Stage.PRE_DEPLOY:
         arguments.insert(0, "--pre-deploy")
     if options["allow_long_locks"]:

@@ -9,8 +9,10 @@ from django.db.migrations import Migration
 from django.db.migrations.autodetector import MigrationAutodetector
 from django_tenants.utils import get_public_schema_name
 
+from syzygy.checks.migrate.losses import Loss
 from syzygy.database.backends.errors import get_reason
 from syzygy.database.journal.records import Status
+from syzygy.management import accepted_losses
 from syzygy.management.commands import migrate
 from syzygy.management.migrate_handler import MigrateHandler
 from syzygy.management.migrate_options import Options
@@ -80,6 +82,15 @@ class Command(migrate.Command):
             return Removals(set(), set())
         schema = planner.database.read_schema(planner.history.get_state())
         return planner.find_removals(schema)
+
+    @explained()
+    def find_losses(self, options: Options) -> list[Loss]:
+        """Return what the command may lose, without changing anything."""
+        handler = self.make_handler(options)
+        handler.select_silently(options)
+        if handler.planner.schedule.problems:
+            return []
+        return list(accepted_losses.find_losses(handler.planner, options))
 
 
 class _SchemaHandler(MigrateHandler):

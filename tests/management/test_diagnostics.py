@@ -149,9 +149,7 @@ def test_other_formats_have_the_headline_and_ignore_the_terminal(
 
 def test_colors_can_be_forced_into_a_log(books: Books) -> None:
     books.deploy()
-    books.add(
-        migrations.RunSQL("CREATE VIEW titles AS SELECT title FROM shop_book", "")
-    )
+    books.add(migrations.RunSQL("ALTER TABLE shop_book ADD n integer", ""))
     log = StringIO()
 
     call_command("check_migrations", "--force-color", stdout=log)
@@ -187,7 +185,7 @@ def test_plan_and_deployment_print_the_same_warning(
 
 def test_suggested_comment_silences_a_warning(books: Books) -> None:
     books.deploy()
-    operation = 'migrations.RunSQL("CREATE VIEW one AS SELECT 1 AS n", "")'
+    operation = 'migrations.RunSQL("ALTER TABLE shop_book ADD n integer", "")'
     write(books, 2, operation)
     output = run("check_migrations")
     [template] = re.findall('To silence a warning, add "(.+)"', output)
@@ -207,7 +205,7 @@ def test_either_suggested_stage_resolves_the_warning(books: Books, choice: int) 
     Paste one of them into the migration, and neither command has anything to report.
     """
     books.deploy()
-    operation = 'migrations.RunSQL("CREATE VIEW one AS SELECT 1 AS n", "")'
+    operation = 'migrations.RunSQL("ALTER TABLE shop_book ADD n integer", "")'
     write(books, 2, operation)
     suggestions = re.findall(r"stage = Stage\.\w+", run("check_migrations"))
 
@@ -243,9 +241,7 @@ def test_reused_command_instance_forgets_its_colors(
     books: Books, capsys: pytest.CaptureFixture[str]
 ) -> None:
     books.deploy()
-    books.add(
-        migrations.RunSQL("CREATE VIEW titles AS SELECT title FROM shop_book", "")
-    )
+    books.add(migrations.RunSQL("ALTER TABLE shop_book ADD n integer", ""))
     command = load_command_class("syzygy", "check_migrations")
 
     call_command(command, force_color=True)

@@ -28,7 +28,7 @@ from syzygy import Stage
 from syzygy.database.rows import batches
 from syzygy.operations import Backfill
 from tests.support.books import Books, create_without_title, rename_by_conversion
-from tests.support.commands import migrate, run
+from tests.support.commands import migrate, migrate_unrestored, run
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.marks import only_mysql, only_servers
@@ -298,7 +298,7 @@ def test_rows_that_keep_a_column_relaxed_are_reported_at_any_verbosity(
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
 
-    assert "because existing rows violate it" in migrate(
+    assert "because existing rows violate it" in migrate_unrestored(
         "shop", "0001", "--verbosity=0"
     )
 

@@ -19,10 +19,17 @@ from syzygy.migrate.execution import reporting
 from syzygy.operations import Backfill
 from syzygy.utils import output
 from tests.support.books import Books, migrate_with_django
-from tests.support.commands import is_undeployed, migrate, read_status, run
+from tests.support.commands import (
+    is_undeployed,
+    migrate,
+    migrate_unrestored,
+    read_status,
+    run,
+)
 from tests.support.diagnostics import read_warnings
 from tests.support.fields import char, refer
 from tests.support.marks import only_postgresql
+from tests.support.offered_commands import find_offered, run_pasted
 from tests.support.planned import read_plan
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
@@ -442,10 +449,10 @@ def test_next_command_restores_a_constraint_once_the_rows_are_corrected(
     books.add(migrations.RemoveConstraint("Book", "positive"))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
-    text = migrate("--rollback-to", old_release())
+    text = migrate_unrestored("--rollback-to", old_release())
     execute("DELETE FROM shop_book")
 
-    run_suggested_command(text)
+    run_pasted(*find_offered(text))
 
     assert snapshot() == before
 

@@ -4,7 +4,9 @@
 """
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 
+from django.db import router
 from django.db.migrations import Migration
 
 from syzygy.analysis.code_text import read_words
@@ -12,12 +14,14 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.checks.migrate.losses import FormatCommand, Loss, offer_both_commands
 from syzygy.constants import Stage
-from syzygy.database.journal.records import DeploymentRecord
-from syzygy.database.journal.releases import get_fingerprint, get_migrations
-from syzygy.diagnostics import Paragraph
-from syzygy.migrate.planning.called_off import get_covered
+from syzygy.database.journal.records import DeploymentRecord, Status
+from syzygy.database.journal.releases import (
+    add_replaced,
+    get_fingerprint,
+    get_migrations,
+)
+from syzygy.migrate.planning.called_off import get_covered, may_deploy
 from syzygy.migrate.planning.planner import Planner
-from syzygy.migrate.planning.rollback.guards import format_commands
 from syzygy.stages.ordering.split import get_key
 from syzygy.utils import internals
 from syzygy.utils.output import format_migration
@@ -28,7 +32,7 @@ def find_losses(planner: Planner, format_command: FormatCommand) -> Iterator[Los
     # A project's own tests may go back in two stages, and tidy up with one command.
     is_test = internals.is_test_database(planner.connection)
     is_second = planner.stage is Stage.POST_DEPLOY and not is_test
-    if planner.selection.goes_back:
+    if not may_deploy(planner):
         if is_second:
             yield from _find_repeated_rollback(planner, format_command)
         return
@@ -39,13 +43,14 @@ def find_losses(planner: Planner, format_command: FormatCommand) -> Iterator[Los
 
 def _find_called_off(planner: Planner, format_command: FormatCommand) -> Iterator[Loss]:
     """Yield the migrations that a plain ``migrate`` mustn't finish."""
-    journal, selected = planner.journal, planner.selection.keys
+    journal, selected = planner.journal, planner.selection.migrations
     covered = get_covered(planner)
     owners = {entry.owner for entry in journal.get_entries()}
-    work = selected | (covered & owners)
+    work = add_replaced(planner.loader, planner.selection.keys) | (covered & owners)
     is_rolling_back = bool(journal.get_pending_rollbacks())
     runs = journal.get_runs() if work or is_rolling_back else {}
-    if not selected <= runs.keys():
+    # A squash that was half applied was deployed under the names that it replaces.
+    if any(runs.keys().isdisjoint([get_key(m), *m.replaces[-1:]]) for m in selected):
         return  # No earlier command has seen this release, so this isn't a late job.
     superseding = _find_superseding(planner) if work else {}
     for key in sorted(runs.keys() & (work | covered)):
@@ -63,33 +68,38 @@ def _find_called_off(planner: Planner, format_command: FormatCommand) -> Iterato
             )
             yield Loss(key, "called-off", headline, advice)
         elif key in work and (newer := superseding.get(format_migration(key))):
-            yield _describe_superseded(planner, key, newer)
+            yield _describe_superseded(planner, key, newer, format_command)
 
 
 def _find_superseding(planner: Planner) -> dict[str, MigrationKey]:
     """Map migrations' names to those of a newer release that change the same thing."""
-    known = planner.loader.get_known()
+    known, applied = planner.loader.get_known(), planner.loader.applied_migrations
     return {
         name: key
         for record in planner.journal.get_open()
         for key, run in record.migrations.items()
         if key not in known and not run.is_called_off
+        # If --pre-deploy failed, that release isn't live, and a retry prepares again.
+        if key in applied or record.status is not Status.EXPANDING
         for name in run.supersedes
     }
 
 
 def _describe_superseded(
-    planner: Planner, key: MigrationKey, newer: MigrationKey
+    planner: Planner,
+    key: MigrationKey,
+    newer: MigrationKey,
+    format_command: FormatCommand,
 ) -> Loss:
-    target = f"--rollback-to {get_fingerprint(get_migrations(planner.loader))}"
+    release = get_fingerprint(get_migrations(planner.loader))
     headline = (
         "A newer release is being deployed, and changes the same field or constraint "
         f"in {format_migration(newer)}."
     )
-    advice = Paragraph(
+    advice = offer_both_commands(
         'Leave this to that release\'s "migrate". If its rollout has failed, run these '
         "from its code, and then rerun this command:",
-        code=format_commands(target, planner.connection.alias),
+        partial(format_command, rollback_to=release),
     )
     return Loss(key, "superseded", headline, advice)
 
@@ -105,7 +115,8 @@ def _find_repeated_rollback(
     history = journal.get_since(0) if keys else []
     for key in keys:
         runs = [item.migrations[key] for item in history if key in item.migrations]
-        if any(run.is_reverted for run in runs) and runs[-1].stage:
+        is_deployed = runs and runs[-1].stage and not runs[-1].is_called_off
+        if is_deployed and any(run.is_reverted for run in runs):
             advice = offer_both_commands(
                 "If this job is left over, don't retry it. To roll back again, run "
                 "these before and after you switch releases:",
@@ -126,7 +137,7 @@ def _find_repeated_copies(planner: Planner) -> Iterator[Loss]:
     copies = {
         get_key(migration): words
         for migration in planner.schedule.running
-        if (words := read_code(migration))
+        if (words := read_code(migration)) and is_routed_here(planner, migration)
     }
     history = planner.journal.get_since(0) if copies else []
     for key, words in copies.items():
@@ -162,10 +173,14 @@ def _has_left_values(
     if not reverted:
         return False
     record, files = reverted[-1], planner.loader.disk_migrations
-    infos = {
-        other: analyze_migration(files[other])
-        for other in record.migrations.keys() & files.keys()
+    # The same rollback may have undone a later release, which removed the source.
+    runs = record.migrations | {
+        other: run
+        for item in history
+        for other, run in item.migrations.items()
+        if item.id > record.id and run.is_reverted
     }
+    infos = {k: analyze_migration(files[k]) for k in runs.keys() & files.keys()}
     # The migrations that remove the copy's source, and those that add its target.
     sources = [k for k in infos if _names(words, (info.dropped for info in infos[k]))]
     targets = [k for k in infos if _names(words, (info.added for info in infos[k]))]
@@ -178,7 +193,7 @@ def _has_left_values(
         staying = planner.loader.applied_migrations.keys() - redeployed
         return not staying.isdisjoint(targets)
     # The target is older, so the danger is a source that has come back empty.
-    is_emptied = any(record.migrations[other].is_reverted for other in sources)
+    is_emptied = any(runs[other].is_reverted for other in sources)
     return is_emptied and not find_reversed_code(files[key])
 
 
@@ -189,6 +204,20 @@ def read_code(migration: Migration) -> set[str]:
         if info.is_about_rows and not info.is_instance("Backfill"):
             words |= read_words(info.operation)
     return words
+
+
+def is_routed_here(planner: Planner, migration: Migration) -> bool:
+    """Return whether the routers let any of a migration's code run in this database."""
+    alias = planner.connection.alias
+    return any(
+        info.is_custom
+        or router.allow_migrate(
+            alias, info.app_label, **getattr(info.operation, "hints", {})
+        )
+        for top in analyze_migration(migration)
+        for info in top.running_operations
+        if info.is_about_rows
+    )
 
 
 def _names(words: set[str], items: Iterable[FieldOrModel | None]) -> bool:

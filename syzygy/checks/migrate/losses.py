@@ -4,23 +4,27 @@ Unlike the losses in ``checks/losses.py``, these follow from the order of the co
 rather than from a file. So they're accepted for one command, with ``--accept-loss``.
 """
 
-from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeAlias
+from collections.abc import Iterable
+from typing import NamedTuple, Protocol
 
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.diagnostics import DiagnosedError, Diagnostic, Level, Paragraph, Prose
 from syzygy.utils.output import format_migration
 
-# Returns the running command as it would be typed for a stage, without --accept-loss.
-FormatCommand: TypeAlias = Callable[[Stage], str]
+
+class FormatCommand(Protocol):
+    """Formats the running command as it would be typed, without ``--accept-loss``."""
+
+    def __call__(self, stage: Stage, *, rollback_to: str = "") -> str:
+        """Return the command for a stage, with another target if one is given."""
 
 
 class Loss(NamedTuple):
     """Something that a command may lose because of one migration."""
 
     key: MigrationKey
-    # Identifies the kind of loss in JSON.
+    # The kind of loss. Diagnostics of the same kind are printed together.
     name: str
     headline: str
     advice: Prose

@@ -10,15 +10,18 @@ from django.db.migrations import AlterField, Migration, RenameModel
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.fields import find_field, get_column
+from syzygy.analysis.lineage import Lineage, TrackedItem
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.checks.base.copies import find_unreversed_copies
-from syzygy.checks.migrate.late_jobs import drops_in_reverse, read_code
+from syzygy.checks.migrate.late_jobs import drops_in_reverse, is_routed_here, read_code
 from syzygy.checks.migrate.losses import FormatCommand, Loss
 from syzygy.constants import Stage
 from syzygy.database.rows import conversion_trials
 from syzygy.database.rows.batches import has_rows
+from syzygy.database.rows.conversions import Conversion
 from syzygy.database.rows.fields import filter_nulls
 from syzygy.diagnostics import Paragraph
+from syzygy.migrate.planning.called_off import is_being_rolled_back
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.rollback.backwards import is_only_recorded
 from syzygy.migrate.planning.selection import divide_by_stage
@@ -45,13 +48,15 @@ def find_losses(planner: Planner, format_command: FormatCommand) -> Iterator[Los
         # This command is urgent, so it's only refused if the second can replace it.
         yield from _find_cascades(planner, running, format_command)
         return
-    has_first_command = bool(planner.journal.get_pending_rollbacks())
+    # A lone "migrate APP NAME" that failed is also pending, but has called nothing off.
+    has_first_command = is_being_rolled_back(planner)
     if not (selection.rollback or has_first_command):
         return  # A lone "migrate APP NAME" gives Django's results.
     withdrawn = _add_pending(planner, running)
     if has_first_command and any(map(find_reversed_code, running)):
         schedule = _schedule_both_commands(planner, running, withdrawn)
-        yield from _find_late_reverses(schedule, running)
+        here = [item for item in running if is_routed_here(planner, item)]
+        yield from _find_late_reverses(schedule, here)
     yield from _find_only_copies(planner, running, withdrawn)
     yield from _find_older_data(planner, running)
     yield from _find_taken_content_types(planner, running)
@@ -90,6 +95,8 @@ def _find_cascades(
     plan = planner.schedule.migration_plan
     judged_by_key = {judged.key: judged for judged in planner.schedule.judged}
     for migration in filter(find_reversed_code, running):
+        if not is_routed_here(planner, migration):
+            continue
         key = get_key(migration)
         actual = planner.history.get_state(plan[: plan.index((migration, True))])
         own = planner.loader.project_state(get_graph_key(migration))
@@ -126,6 +133,8 @@ def _find_only_copies(
     schedule = _schedule_both_commands(planner, running, withdrawn)
     copies = find_unreversed_copies(schedule, planner.database.backend)
     for migration, names in copies.items():
+        if not is_routed_here(planner, migration):
+            continue
         yield Loss(
             get_key(migration),
             "only-copy",
@@ -196,25 +205,31 @@ def _find_changed_values(
     planner: Planner, withdrawn: list[Migration]
 ) -> Iterator[Loss]:
     """Find the new release's values that the old release's fields would change."""
-    # A removed field comes back empty, so its NULLs aren't values.
-    removed = {info.dropped for item in withdrawn for info in analyze_migration(item)}
-    loosened: dict[FieldOrModel, Migration] = {}
-    for migration in withdrawn:
-        for info in analyze_migration(migration):
-            operation = info.operation
-            if (
-                isinstance(operation, AlterField)
-                and operation.field.null
-                and info.model
-            ):
-                loosened.setdefault(FieldOrModel(info.model, operation.name), migration)
-        yield from _find_rounding(planner, migration)
-    if names := sorted(loosened.keys() - removed):
+    infos = {info: item for item in withdrawn for info in analyze_migration(item)}
+    lineage = Lineage(infos)
+    loosened: dict[TrackedItem, Migration] = {}
+    for info, migration in infos.items():
+        operation = info.operation
+        if isinstance(operation, AlterField) and operation.field.null and info.model:
+            tracked = lineage.find(FieldOrModel(info.model, operation.name), info)
+            # A removed field comes back empty, so its NULLs aren't values.
+            if not (tracked.removal or tracked.addition):
+                loosened.setdefault(tracked, migration)
+    applied = planner.loader.applied_migrations
+    renaming = {item for info, item in infos.items() if info.renamed}
+    has_later_rename = False
+    for migration in reversed(withdrawn):
+        is_applied = get_key(migration) in applied
+        is_hidden = is_applied and has_later_rename
+        yield from _find_rounding(planner, migration, may_be_renamed=is_hidden)
+        has_later_rename |= is_applied and migration in renaming
+    if loosened:
         old_state = planner.history.get_state(planner.schedule.migration_plan)
-        for name in names:
-            if column := _find_replaced_nulls(planner, old_state, name):
+        state = planner.history.get_state()
+        for tracked, migration in loosened.items():
+            if column := _find_replaced_nulls(planner, old_state, state, tracked):
                 headline = f"The NULLs in {column} would be replaced with its default."
-                yield _describe_change(loosened[name], headline)
+                yield _describe_change(migration, headline)
 
 
 def _describe_change(migration: Migration, headline: str) -> Loss:
@@ -223,46 +238,61 @@ def _describe_change(migration: Migration, headline: str) -> Loss:
 
 
 def _find_replaced_nulls(
-    planner: Planner, old_state: ProjectState, name: FieldOrModel
+    planner: Planner, old_state: ProjectState, state: ProjectState, tracked: TrackedItem
 ) -> str:
     """Return a field's column if its NULLs would become the old default, or ""."""
-    old = find_field(old_state, *name.model, name.name)
-    if old is None or old.null or not (old.has_default() or old.has_db_default()):
+    backend = planner.database.backend
+    old_name = tracked.names[0]
+    old = find_field(old_state, *old_name.model, old_name.name)
+    if old is None or old.null:
         return ""
-    model = old_state.apps.get_model(*name.model)
-    table, column = model._meta.db_table, get_column(name.name, old)
-    if not planner.database.backend.catalog.read_column(table, column):
+    # Copying a table also fills a blank text field.
+    is_filled = (
+        backend.features.copies_tables and old.blank and old.empty_strings_allowed
+    )
+    if not (old.has_default() or old.has_db_default() or is_filled):
         return ""
-    rows = model._base_manager.using(planner.connection.alias)
-    has_nulls = has_rows(filter_nulls(rows, [name.name]).values("pk"))
-    return f"{table}.{column}" if has_nulls else ""
+    for name in reversed(tracked.names):
+        if field := find_field(state, *name.model, name.name):
+            model = state.apps.get_model(*name.model)
+            table, column = model._meta.db_table, get_column(name.name, field)
+            rows = model._base_manager.using(planner.connection.alias)
+            nulls = filter_nulls(rows, [name.name]).values("pk")
+            if backend.catalog.read_column(table, column) and has_rows(nulls):
+                return f"{table}.{column}"
+    return ""
 
 
-def _find_rounding(planner: Planner, migration: Migration) -> Iterator[Loss]:
+def _find_rounding(
+    planner: Planner, migration: Migration, *, may_be_renamed: bool
+) -> Iterator[Loss]:
     """Yield the values that a migration's conversions can't convert back exactly."""
     if not any(isinstance(item, ConvertFields) for item in migration.operations):
         return
     state = planner.loader.project_state(get_graph_key(migration), at_end=False)
     for operation in migration.operations:
         operation.state_forwards(migration.app_label, state)
-        if isinstance(operation, ConvertFields):
-            for text in _describe_rounding(planner, operation, migration, state):
+        if not isinstance(operation, ConvertFields):
+            continue
+        conversion = operation.bind(planner.connection, migration.app_label, state)
+        if conversion is None or conversion.is_unused(planner.journal):
+            continue
+        table = planner.database.backend.catalog.read_table(conversion.table)
+        if table.columns.keys() >= set(conversion.get_columns(conversion.forwards)):
+            for text in _describe_rounding(conversion):
                 yield _describe_change(migration, text)
+        elif may_be_renamed:
+            yield Loss(
+                get_key(migration),
+                "changed-values",
+                "The old fields may not hold the converted values. That can't be "
+                "checked, because a later migration has renamed them.",
+                "First roll back to the release before that rename.",
+            )
 
 
-def _describe_rounding(
-    planner: Planner,
-    operation: ConvertFields,
-    migration: Migration,
-    state: ProjectState,
-) -> Iterator[str]:
-    conversion = operation.bind(planner.connection, migration.app_label, state)
-    if conversion is None or conversion.is_unused(planner.journal):
-        return
+def _describe_rounding(conversion: Conversion) -> Iterator[str]:
     table, forwards = conversion.table, conversion.forwards
-    existing = planner.database.backend.catalog.read_table(table).columns
-    if not existing.keys() >= set(conversion.get_columns(forwards)):
-        return
     reverse = replace(conversion, forwards=conversion.backwards, backwards=forwards)
     # If an expression fails for a row, the rollback stops there with its own error.
     with suppress(DataError):

@@ -26,7 +26,7 @@ def record_start(planner: Planner) -> None:
     """Record what a command is about to unapply, or else to take up again."""
     journal, selection = planner.journal, planner.selection
     is_first = planner.stage is Stage.PRE_DEPLOY
-    if selection.goes_back:
+    if not may_deploy(planner):
         # A lone "migrate APP NAME" is Django's own command, and gives Django's results.
         if is_first or selection.rollback:
             journal.update_runs(selection.keys, is_reverted=True)
@@ -52,6 +52,17 @@ def record_end(planner: Planner, *, is_new_release: bool) -> None:
     # Leave alone the apps of another service that shares the database.
     own_keys = [key for key in keys if not planner.loader.is_foreign(key)]
     planner.journal.update_runs(own_keys, is_called_off=True)
+
+
+def may_deploy(planner: Planner) -> bool:
+    """Return whether a command may carry on with this release's deployment.
+
+    So does ``migrate APP NAME`` if it names the app's last migration.
+    """
+    selection = planner.selection
+    if selection.rollback or not selection.goes_back:
+        return not selection.rollback
+    return set(selection.targets) <= set(planner.loader.graph.leaf_nodes())
 
 
 def get_covered(planner: Planner) -> set[MigrationKey]:

@@ -71,7 +71,7 @@ def test_each_command_waits_for_a_writer(books: Books, atomic: bool) -> None:
         roll_out()
         migrate("--pre-deploy", "--rollback-to", old_release)
         migrate("--rollback-to", old_release)
-        migrate()
+        roll_out()
 
     books.assert_same_as_django()
     # The connection has Django's default transaction mode again.

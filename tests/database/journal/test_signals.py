@@ -31,7 +31,7 @@ def test_only_djangos_own_records_send_signals(books: Books) -> None:
         roll_out()
         migrate("--pre-deploy", "--rollback-to", old)
         migrate("--rollback-to", old)
-        migrate()
+        roll_out()
 
     assert senders == {"migrations.Migration"}
     books.assert_same_as_django()

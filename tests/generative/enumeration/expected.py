@@ -260,8 +260,8 @@ INTENDED = [
         reason="A key with DO_NOTHING has no constraint during the rollout.",
         page="rare-cases.rst",
         sentence=(
-            "If that release doesn't have the key or its constraint, the deletion "
-            "succeeds and leaves a dangling key."
+            "there's no constraint during the rollout, so the deletion succeeds and "
+            "leaves a dangling key."
         ),
         kinds={Kind.DANGLING_KEY},
         cases=r"\w+/\w+/(do_nothing>(no_\w+|loose_cascade)|loose_cascade>do_nothing)",

@@ -45,7 +45,7 @@ from syzygy.database.rows.conversions import Conversion
 from syzygy.operations import ConvertFields
 from tests.support.both_releases import BothReleases, values
 from tests.support.changes import Amount, Unit, develop
-from tests.support.commands import migrate
+from tests.support.commands import migrate, migrate_accepting_loss
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char, money
 from tests.support.kills import run_killed
@@ -133,7 +133,7 @@ def test_integer_becomes_a_decimal_while_both_releases_write(project: Project) -
     ]
     assert values(both.old, "price") == [4, 6, 7, 1, 3, 8, 9]
 
-    migrate("--rollback-to", old_release(1))
+    migrate_accepting_loss("--rollback-to", old_release(1))
     assert snapshot() == both.before
 
     both.old.create(price=1)
@@ -365,7 +365,7 @@ def test_null_in_the_new_field_is_zero_in_a_required_old_one(project: Project) -
     migrate("--pre-deploy", "--rollback-to", old_release(1))
     assert None not in values(both.old, "price")
 
-    migrate("--rollback-to", old_release(1))
+    migrate_accepting_loss("--rollback-to", old_release(1))
     assert snapshot() == both.before
 
 
@@ -565,7 +565,7 @@ def test_plain_migrate_applies_and_unapplies_a_whole_conversion(
     both.new.create(amount="1.60")
     assert values(both.new, "amount") == [3, 5, Decimal("1.60")]
 
-    migrate("--rollback-to", old_release(1))
+    migrate_accepting_loss("--rollback-to", old_release(1))
     assert snapshot() == both.before
     assert values(both.old, "price") == [3, 5, 2]
 
@@ -933,7 +933,7 @@ def test_converted_field_can_keep_its_name(project: Project) -> None:
     both.new.create(price="9.20")
     assert values(both.old, "price") == [3, 5, cast_price, 9]
 
-    migrate("--rollback-to", old_release(1))
+    migrate_accepting_loss("--rollback-to", old_release(1))
     assert snapshot() == both.before
 
 

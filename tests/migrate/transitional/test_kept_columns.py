@@ -262,7 +262,7 @@ def test_constraints_hold_if_the_field_is_also_altered(books: Books) -> None:
                 execute(f"INSERT INTO shop_book (title, place) VALUES ({row})")
     assert len(schema()) == len(before)
 
-    migrate()
+    roll_out()
     books.assert_same_as_django()
 
 

@@ -441,6 +441,9 @@ def test_stale_values_of_a_rolled_back_release_are_replaced_as_advised(
     run_advised_sql(str(error.value))
     assert column("a") == [42, 7, None]
 
+    # The UPDATE skips the NULL, which a failed rollback could also have left.
+    assert "If the old release wrote those NULLs, update b" in refusal()
+    execute("UPDATE shop_book SET b = NULL WHERE a IS NULL")
     roll_out()
     assert column("b") == ["42", "7", None]
 

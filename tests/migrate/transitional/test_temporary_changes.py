@@ -29,7 +29,12 @@ from syzygy import Stage
 from syzygy.database.journal.migration_lock import migration_lock
 from syzygy.operations import ConvertFields
 from tests.support.books import Books
-from tests.support.commands import migrate, read_status
+from tests.support.commands import (
+    migrate,
+    migrate_accepting_loss,
+    migrate_unrestored,
+    read_status,
+)
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char, money
 from tests.support.interference import before_statement, press_ctrl_c
@@ -376,7 +381,7 @@ def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
 
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
-    assert "1 row in shop_book violates positive" in migrate(
+    assert "1 row in shop_book violates positive" in migrate_unrestored(
         "--rollback-to", old_release()
     )
     assert "Dropped constraint shop_book.positive" in migrate("--status")
@@ -481,7 +486,7 @@ def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
     books.add(migrations.RemoveField("Book", "n"), name="next_release")
     migrate("--pre-deploy")
     books.delete("0003_next_release")
-    migrate()
+    migrate_accepting_loss()
     # This omits n, so it only works if n still has its temporary default.
     execute("INSERT INTO shop_book (title) VALUES ('by the next release')")
 

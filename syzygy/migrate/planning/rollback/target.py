@@ -93,7 +93,11 @@ def _was_dropped_by_hand(loader: Loader, key: MigrationKey) -> bool:
     catalog = get_backend(loader.journal.connection).catalog
     names = [get_name(state, *field) for field in fields]
     return all(
-        name and name.column and not catalog.read_column(*name) for name in names
+        name
+        and name.column
+        and catalog.table_exists(name.table)  # It may have been renamed since.
+        and not catalog.read_column(*name)
+        for name in names
     )
 
 

@@ -7,7 +7,7 @@ from django.db import connection, connections, migrations, models
 from django.db.migrations.executor import MigrationExecutor
 
 from tests.support.books import Books, migrate_with_django
-from tests.support.commands import migrate
+from tests.support.commands import migrate, migrate_unrestored
 from tests.support.fields import char
 from tests.support.marks import only_servers
 from tests.support.planned import migrate_as_planned, recording_ddl
@@ -281,7 +281,9 @@ def test_constraint_that_rows_violate_is_tried_once(books: Books) -> None:
     migrate()
     execute("INSERT INTO shop_book (title, n) VALUES ('b', 1)")
 
-    assert migrate("shop", "0001").count("Restoring UNIQUE on shop_book.n") == 1
+    output = migrate_unrestored("shop", "0001")
+
+    assert output.count("Restoring UNIQUE on shop_book.n") == 1
 
 
 def insert_as_old_release(apps: Any, schema_editor: Any) -> None:

@@ -13,7 +13,13 @@ from django.test import override_settings
 from syzygy import Stage
 from syzygy.operations import ConvertFields
 from tests.support.books import Books, rename_by_conversion
-from tests.support.commands import migrate, read_status, roll_out, run
+from tests.support.commands import (
+    migrate,
+    migrate_accepting_loss,
+    read_status,
+    roll_out,
+    run,
+)
 from tests.support.diagnostics import find_statements, read_warnings, refused_with
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
@@ -59,7 +65,9 @@ def test_printed_commands_roll_back_again(
     deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", *target)
 
-    output = migrate(*forward)
+    output = (migrate if "--pre-deploy" in forward else migrate_accepting_loss)(
+        *forward
+    )
     first, second = read_suggested_commands(output)
     run(*first)
     execute("INSERT INTO shop_book (title, pages) VALUES ('From the old release', 7)")
@@ -164,8 +172,8 @@ def test_previews_cancel_nothing(books: Books, target: list[str]) -> None:
     deploy_v1_then_replace_pages_with_total(books)
     migrate("--pre-deploy", *target)
 
-    output = migrate("--plan") + migrate("--pre-deploy", "--plan")
-    output += migrate("--plan", "--format", "json")
+    output = migrate_accepting_loss("--plan") + migrate("--pre-deploy", "--plan")
+    output += migrate("--pre-deploy", "--plan", "--format", "json")
     output += run("migrate", "--check", status=1)
 
     assert "canceled" not in output
@@ -219,26 +227,6 @@ def test_printed_commands_keep_the_database_the_label_and_fake(books: Books) -> 
     assert first == ["migrate", "--pre-deploy", *arguments]
     assert second == ["migrate", *arguments]
     assert schema("other") == schema()
-
-
-def test_canceling_repeats_a_copy_from_the_restored_column(books: Books) -> None:
-    """The warning says to back up "cents" before canceling, and this is why."""
-    books.deploy("'Emma', 5", price=models.IntegerField(default=0))
-    books.add(migrations.AddField("Book", "cents", models.IntegerField(null=True)))
-    books.add(
-        migrations.RunSQL("UPDATE shop_book SET cents = price * 100", reverse_sql=""),
-        stage=Stage.POST_DEPLOY,
-    )
-    books.add(migrations.RemoveField("Book", "price"))
-    migrate()
-
-    output = migrate("--pre-deploy", "--rollback-to", old_release())
-
-    assert "Back up the values before you finish or cancel" in read_warnings(output)
-    assert column("cents") == [500]
-
-    migrate()
-    assert column("cents") == [0]
 
 
 def convert_then_fail_to_roll_back(

@@ -10,7 +10,7 @@ from django.db.models import CASCADE, BigIntegerField, IntegerField, OneToOneFie
 from syzygy import Stage
 from syzygy.operations import AlterField
 from tests.support.books import Books
-from tests.support.commands import migrate, roll_out
+from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import find_queries, find_warnings
 from tests.support.relations import create, link_to
 from tests.support.rollbacks import old_release
@@ -115,14 +115,14 @@ def test_second_command_fills_the_key_only_if_it_has_a_default(
     """``Book.shelf`` is a required foreign key that's dropped and then rolled back.
 
     The book was on shelf 1. It gets the default shelf if there is one. Otherwise, it
-    stays NULL, and the command warns that it couldn't restore NOT NULL.
+    stays NULL, and the command fails because it couldn't restore NOT NULL.
     """
     deploy_book_on_shelf_1(books, field)
     books.add(migrations.RemoveField("Book", "shelf"))
     roll_out()
     migrate("--pre-deploy", "--rollback-to", old_release())
 
-    output = migrate("--rollback-to", old_release())
+    output = run("migrate", "--rollback-to", old_release(), status=int(warns))
 
     assert ("Couldn't restore" in output) == warns
     assert column("shelf_id") == [shelf_id]

@@ -101,20 +101,6 @@ def test_refusal_names_both_older_and_unrecorded_migrations(books: Books) -> Non
     assert "no record of deploying shop.0003_price" in str(refusal.value)
 
 
-def test_pending_post_deploy_job_drops_the_restored_column_again(books: Books) -> None:
-    """A late ``migrate`` from the new release undoes the rollback's first command."""
-    with override_settings(MIGRATION_RELEASE="v1"):
-        books.deploy(pages=models.IntegerField(null=True))
-    books.add(migrations.RemoveField("Book", "pages"))
-    roll_out()
-    migrate("--pre-deploy", "--rollback-to", "v1")
-    assert books.column_names() == {"id", "title", "pages"}
-
-    migrate()
-
-    assert books.column_names() == {"id", "title"}
-
-
 def test_revert_that_was_never_deployed_is_named_by_fingerprint(books: Books) -> None:
     """v3 reverts 0002 but has never migrated, so the database doesn't know its label.
 

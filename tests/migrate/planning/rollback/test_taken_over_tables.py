@@ -11,7 +11,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import CASCADE, BigAutoField, ForeignKey, ManyToManyField
 
 from tests.support.books import Books
-from tests.support.commands import migrate
+from tests.support.commands import migrate, migrate_unrestored
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.rollbacks import old_release
@@ -146,7 +146,7 @@ def test_rollback_is_refused_while_rows_violate_a_restored_key(books: Books) -> 
     books.add(migrations.RemoveField("Link", "tag"))
     migrate()
     execute("INSERT INTO shop_book_tags (book_id) VALUES (1)")
-    assert "tag_id" in migrate("shop", "0003_link")
+    assert "tag_id" in migrate_unrestored("shop", "0003_link")
     assert_rollback_is_refused(
         "relaxed-table", advice='Run "migrate shop 0003_link" first'
     )
