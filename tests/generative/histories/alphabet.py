@@ -26,6 +26,8 @@ class Step(StrEnum):
     SWITCH_ON = auto()
     # Instead of getting its own label, the commit reuses that of the live release.
     REUSE_LABEL = auto()
+    # The commit that reverts a release gets a label that hasn't been used before.
+    RELABEL = auto()
     # git reverts the pull requests of the deployment, or only the last one.
     REVERT = auto()
     REVERT_LAST = auto()
@@ -40,6 +42,9 @@ class Step(StrEnum):
     POST_FAILS = auto()
     # Both commands of the previous commit, whose pipeline has been overtaken.
     LATE_PIPELINE = auto()
+    # The release's "migrate" is held up, and only runs after the release is called off.
+    HOLD_JOB = auto()
+    LATE_JOB = auto()
     # The first command of a rollback, which names the old release's fingerprint or
     # label. The third kind runs "migrate --pre-deploy APP NAME" for each app instead.
     ROLL_BACK = auto()
@@ -103,6 +108,10 @@ FATES = {
     "late": "pre out late_pipeline post status",
     "late_unfinished": "pre out late_pipeline",
     "late_rolled_back": f"pre out late_pipeline post {_ROLLBACK}",
+    "job_in_rollback": "pre out hold_job roll_back back late_job finish_rollback",
+    "job_after_rollback": f"pre out hold_job {_ROLLBACK} late_job",
+    "job_after_revert": "pre out hold_job revert relabel pre out late_job post",
+    "job_after_old_hooks": "pre out hold_job revert pre out post late_job",
     "failed": "flaky_before pre_fails",
     "failed_revert": "flaky_before pre_fails revert",
     "failed_rolled_back": "flaky_before pre_fails roll_back finish_rollback",
@@ -119,6 +128,8 @@ LAST_FATES = {
     "advised",
     "complete",
     "failed_rolled_back",
+    "job_after_revert",
+    "job_after_rollback",
     "late_rolled_back",
     "refused_rolled_back",
     "rolled_back",
@@ -129,6 +140,9 @@ LAST_FATES = {
 # These end in the same state as another fate, so no history continues after them.
 REDUNDANT_FATES = {
     "advised",
+    "job_after_revert",
+    "job_after_rollback",
+    "job_in_rollback",
     "off_rolled_back",
     "resumed_rolled_back",
     "retried_rolled_back",
@@ -161,7 +175,8 @@ class Deployment(NamedTuple):
             return self.fate in FATES_OF_LONG_CHANGES
         if Step.REVERT_LAST in self.steps or Step.LATE_PIPELINE in self.steps:
             return len(CHANGES[self.change].split()) > 1
-        return Step.REVERT not in self.steps or self.steps[0] is not Step.PRE
+        needs_change = Step.REVERT in self.steps or Step.LATE_JOB in self.steps
+        return not needs_change or self.steps[0] is not Step.PRE
 
 
 History = tuple[Deployment, ...]

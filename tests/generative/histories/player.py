@@ -52,6 +52,8 @@ class World:
     # The same two, when the deployment began.
     old_main: Release = field(default_factory=Release)
     old_live: Release = field(default_factory=Release)
+    # The code of the "migrate" job that's held up.
+    held_job: Release = field(default_factory=Release)
     last_number: int = 1
     deployment_count: int = 0
     # The hotfixes that were deployed, whether or not the main branch has them yet.
@@ -65,6 +67,8 @@ class World:
     # The arguments of each command that finishes the rollback.
     second_stage: list[list[str]] = field(default_factory=list)
     is_rolled_back: bool = False
+    # Whether the previous commit's pipeline has run in the middle of this deployment.
+    has_late_pipeline: bool = False
     # Whether git has reverted a whole release, which only its own code can finish.
     has_withdrawn: bool = False
 
@@ -130,6 +134,8 @@ class Player:
             self._run_second_command(step)
         elif step is Step.LATE_PIPELINE:
             self._run_late_pipeline(step)
+        elif step is Step.LATE_JOB:
+            self._run_late_job(step)
         elif step is Step.STATUS:
             self._follow_status()
         elif step is Step.END:
@@ -157,6 +163,10 @@ class Player:
             world.main = world.main.add(world.hotfixes[-1])
         elif step is Step.REUSE_LABEL:
             world.main = replace(world.main, label=world.live.label)
+        elif step is Step.HOLD_JOB:
+            world.held_job = world.main
+        elif step is Step.RELABEL:
+            world.main = replace(world.main, label=f"{world.live.label}-reverted")
         else:
             apps = ("shop",) if step is Step.SWITCH_OFF else tuple(APPS)
             world.main = replace(world.main, apps=apps)
@@ -167,10 +177,14 @@ class Player:
         world.deployment_count += 1
         world.main = replace(world.main, label=f"v{world.deployment_count}")
         world.advice, world.second_stage = "", []
-        world.is_rolled_back = False
+        world.is_rolled_back = world.has_late_pipeline = False
 
     def _deploy(self, step: Step, *arguments: str) -> None:
         report = self._migrate(step, *arguments)
+        if self.world.has_late_pipeline and "rolled back or replaced" in report.error:
+            # That pipeline can't be told from a revert, so follow the error's advice.
+            self._succeed(step, "--pre-deploy")
+            report = self._migrate(step, *arguments)
         if step is Step.PRE and report.status is Status.DECLINED:
             self._serve(step)
             raise Stop(Outcome.REFUSED, report.error)
@@ -188,6 +202,19 @@ class Player:
         self._succeed(step, "--pre-deploy")
         self._succeed(step)
         self.world.main = newest
+        self.world.has_late_pipeline = True
+
+    def _run_late_job(self, step: Step) -> None:
+        """Run the job that was held up, which must be refused or do no harm."""
+        world = self.world
+        allowed_rows = {*self._read_ledger(), *world.live.get_ledger()}
+        newest, world.main = world.main, world.held_job
+        report = self._migrate(step)
+        world.main = newest
+        if report.status is not Status.SUCCEEDED and "--pre-deploy" not in report.error:
+            raise Stop(Outcome.STUCK, f"{step}: {report.error}")
+        if not allowed_rows.issuperset(self._read_ledger()):
+            raise Stop(Outcome.BROKEN, f"{step} runs an abandoned data migration.")
 
     def _begin_rollback(self, step: Step) -> None:
         world = self.world

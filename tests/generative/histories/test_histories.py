@@ -46,9 +46,13 @@ REGRESSIONS = [
     "app:rolled_back",
     "app:aborted mixed:rolled_back",
     "hotfix:rolled_back_by_label",
+    "remove:job_in_rollback",
+    "mixed:job_after_rollback",
+    "add:job_after_revert",
+    "remove:job_after_old_hooks add:complete",
 ]
 # How many shards to divide the histories into, so that one takes about ten seconds.
-SHARDS = {"sqlite": 100, "postgresql": 500, "mysql": 1000}
+SHARDS = {"sqlite": 120, "postgresql": 600, "mysql": 1200}
 
 
 def play_histories(*arguments: str) -> list[str]:
