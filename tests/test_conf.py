@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
 
 import tests.settings
-from syzygy import Stage, conf
+from syzygy import Stage, conf, third_party
 from syzygy.database.backends.mysql.backend import MySQLBackend
 from syzygy.database.backends.postgresql.backend import PostgreSQLBackend
 from syzygy.database.backends.sqlite.backend import SQLiteBackend
@@ -46,9 +46,9 @@ def test_stage_of_a_migration_takes_precedence_over_that_of_its_app(
 
 
 def test_third_party_apps_fall_back_to_pre_deploy_by_default(settings: Any) -> None:
-    assert conf.is_third_party("auth")
-    assert not conf.is_third_party("shop")
-    assert not conf.is_third_party("missing")
+    assert third_party.is_third_party("auth")
+    assert not third_party.is_third_party("shop")
+    assert not third_party.is_third_party("missing")
     assert conf.get_fallback("auth", "0001_initial") is Stage.PRE_DEPLOY
 
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = "post_deploy"
@@ -96,7 +96,7 @@ def test_apps_of_an_installed_project_are_not_third_party(
     monkeypatch.setattr(tests.settings, "__file__", str(tmp_path / settings_file))
     monkeypatch.setattr(apps.get_app_config("shop"), "path", str(tmp_path / app))
 
-    assert conf.is_third_party("shop") is is_third_party
+    assert third_party.is_third_party("shop") is is_third_party
 
 
 def test_lock_timeout_has_a_default_for_each_database(settings: Any) -> None:

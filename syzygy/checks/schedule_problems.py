@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from django.db.migrations import Migration
 
-from syzygy import conf
+from syzygy import third_party
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import add_locations
@@ -66,7 +66,7 @@ def report_problems(
             if (verdict.code, str(problem.migration), position) in reported:
                 continue
         finding = Finding.of(error.diagnostic)
-        if unsafe_reason and conf.is_third_party(problem.migration.app_label):
+        if unsafe_reason and third_party.is_third_party(problem.migration.app_label):
             fix = _UPGRADE_WITH_DOWNTIME.format(options=format_database_options(alias))
             finding = replace(finding, advice=fix)
         yield from add_locations([finding], problem.migration, may_ignore=False)

@@ -72,7 +72,7 @@ def test_unsafe_migration_in_a_third_party_app_gets_a_warning(
 ) -> None:
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=7)
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
     books.add(migrations.AddField("book", "total", models.IntegerField(null=True)))
     books.add(unsafe_operation, name="unsafe")
 

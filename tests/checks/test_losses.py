@@ -36,7 +36,7 @@ def deploy_emma_with_100_pages(books: Books) -> None:
 
 def mark_as_third_party(books: Books, app_label: str) -> None:
     books.monkeypatch.setattr(
-        "syzygy.conf.is_third_party", lambda app: app == app_label
+        "syzygy.third_party.is_third_party", lambda app: app == app_label
     )
 
 

@@ -359,7 +359,7 @@ def test_third_party_app_gets_no_offer_for_a_unique_field_with_one_default(
     books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deploy_books_a_to_e(books)
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     books.add(
         migrations.AddField("book", "code", models.IntegerField(default=0, unique=True))

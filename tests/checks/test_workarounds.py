@@ -169,7 +169,7 @@ def test_third_party_app_is_accepted_in_the_settings(
     """The error suggests overrides, which turn it into a warning for each migration."""
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     books.add(migrations.AlterField("book", "pages", models.IntegerField(default=0)))
     books.add(migrations.RenameField("book", "pages", "size"))

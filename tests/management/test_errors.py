@@ -404,7 +404,9 @@ def test_destructive_sql_runs_pre_deploy_if_it_declares_that_stage(
 
 def test_destructive_sql_runs_pre_deploy_in_a_third_party_app(books: Books) -> None:
     books.deploy(code=char(null=True))
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    books.monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda app_label: True
+    )
     books.add(migrations.RunSQL("DROP VIEW IF EXISTS report", ""))
 
     migrate("--pre-deploy")

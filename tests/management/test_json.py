@@ -81,7 +81,7 @@ def test_json_has_the_same_errors_as_the_text(books: Books) -> None:
 def test_json_reports_an_unsafe_third_party_migration(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda _: True)
+    books.monkeypatch.setattr("syzygy.third_party.is_third_party", lambda _: True)
     books.add(migrations.RenameField("book", "title", "name"))
 
     document = run("check_migrations", "--format=json")

@@ -223,7 +223,9 @@ def test_third_party_code_that_fails_on_generated_rows_is_a_warning(
 ) -> None:
     """The generated addresses don't contain an "@"."""
     books.deploy(address=char())
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
+    books.monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda app: app == "shop"
+    )
     books.add(migrations.RunPython(split_email_addresses, migrations.RunPython.noop))
     books.project.add("press", "0001_own", [migrations.RunSQL("", "")])
 
@@ -236,7 +238,9 @@ def test_third_party_code_that_fails_on_generated_rows_is_a_warning(
 
 def test_third_party_sql_that_fails_is_an_error(books: Books) -> None:
     books.deploy(address=char())
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
+    books.monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda app: app == "shop"
+    )
     books.add(migrations.RunSQL("UPDATE shop_book SET missing = 1", reverse_sql=""))
     books.project.add("press", "0001_own", [migrations.RunSQL("", "")])
 

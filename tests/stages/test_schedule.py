@@ -766,7 +766,9 @@ def test_other_fallbacks_do_not_make_a_drop_run_before_the_rollout(
     fallback: Stage,
 ) -> None:
     """Only a third-party app's pre-deploy fallback would, so the SQL is blocked."""
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: is_third_party)
+    monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda label: is_third_party
+    )
     settings.MIGRATION_STAGES_FALLBACK = {"shop": fallback}
 
     assert "It depends on shop.0002" in find_schedule_errors(
@@ -782,7 +784,7 @@ def test_deletion_in_a_split_migration_does_not_count_as_declared_pre_deploy(
 
     Its deletion can't run ahead of 0002, as it could if the file declared that stage.
     """
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     mixed: PendingMigration = [
         migrations.DeleteModel("Novel"),
@@ -935,7 +937,7 @@ def third_party_without_fallback(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Treat every app as third-party, with no fallback stage."""
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
 
 

@@ -15,12 +15,8 @@ from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import add_locations
 from syzygy.checks.base.inputs import find_table
 from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
-from syzygy.migrate.preview.dry_run import (
-    LongLock,
-    PlannedStep,
-    make_plan,
-    plan_post_deploy,
-)
+from syzygy.migrate.preview.dry_run import make_plan, plan_post_deploy
+from syzygy.migrate.preview.effects import LongLock, PlannedStep
 from syzygy.migrate.preview.formats import describe_effect
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.rules.verdicts import NO_EFFECT

@@ -16,7 +16,7 @@ from syzygy.migrate.execution.receivers import ReceiverWatcher
 from syzygy.migrate.execution.recording import DeploymentRecorder, ReleaseRecorder
 from syzygy.migrate.execution.reporting import Reporter
 from syzygy.migrate.planning.planner import Planner
-from syzygy.migrate.preview.dry_run import assess
+from syzygy.migrate.preview.effects import assess
 from syzygy.migrate.steps.resume import advice, interrupted
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Step, Steps
 from syzygy.utils import output

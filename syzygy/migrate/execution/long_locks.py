@@ -9,12 +9,8 @@ from django.db.migrations.exceptions import IrreversibleError
 from syzygy.analysis.graph import MigrationKey
 from syzygy.diagnostics import DiagnosedError, Diagnostic, Level
 from syzygy.migrate.planning.planner import Planner
-from syzygy.migrate.preview.dry_run import (
-    LongLock,
-    PlannedStep,
-    make_plan,
-    plan_post_deploy,
-)
+from syzygy.migrate.preview.dry_run import make_plan, plan_post_deploy
+from syzygy.migrate.preview.effects import LongLock, PlannedStep
 from syzygy.migrate.steps.step import Step
 from syzygy.stages.ordering.split import get_key
 from syzygy.utils.output import report

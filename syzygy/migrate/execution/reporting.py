@@ -28,7 +28,7 @@ from syzygy.diagnostics.parts import join_prose
 from syzygy.migrate.execution import progress
 from syzygy.migrate.planning.guards import invalid_indexes
 from syzygy.migrate.planning.planner import Planner
-from syzygy.migrate.preview.dry_run import PlannedStep
+from syzygy.migrate.preview.effects import PlannedStep
 from syzygy.migrate.steps.step import MigrationRun, Step, StepKind
 from syzygy.operations import is_backfill_of
 from syzygy.stages.ordering.split import get_graph_key, get_key

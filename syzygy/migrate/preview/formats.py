@@ -12,7 +12,7 @@ from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Work
 from syzygy.database.backends.statements import TableSize
 from syzygy.diagnostics import Diagnostic, Layout, Level, Prose, render
 from syzygy.diagnostics.layout import diagnostics_as_json
-from syzygy.migrate.preview.dry_run import LongLock, PlannedStep, TableEffect
+from syzygy.migrate.preview.effects import LongLock, PlannedStep, TableEffect
 from syzygy.migrate.steps.step import Step, StepKind
 from syzygy.utils.output import format_bytes, pluralize
 

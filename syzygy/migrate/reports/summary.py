@@ -32,11 +32,8 @@ from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.rollback.backwards import is_only_recorded
 from syzygy.migrate.planning.rollback.target import find_staying_clean_ups
 from syzygy.migrate.preview import formats
-from syzygy.migrate.preview.dry_run import (
-    PlannedStep,
-    find_destructive_operations,
-    make_plan,
-)
+from syzygy.migrate.preview.dry_run import find_destructive_operations, make_plan
+from syzygy.migrate.preview.effects import PlannedStep
 from syzygy.migrate.reports.next_commands import NextCommands
 from syzygy.migrate.reports.violating_rows import (
     diagnose_empty_keys,

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from django.db.migrations import Migration
 
-from syzygy import conf
+from syzygy import third_party
 from syzygy.diagnostics import Paragraph, Prose
 from syzygy.diagnostics.parts import get_paragraphs, introduce
 from syzygy.stages.rules.verdicts import Trait, Verdict
@@ -49,7 +49,7 @@ def advise_on_file(
     ``options`` is appended to suggested commands to select the database.
     """
     app_label = migration.app_label
-    if conf.is_third_party(app_label):
+    if third_party.is_third_party(app_label):
         return verdict.advice
     if Trait.NAME_TAKEN in verdict.traits:
         # The operation reuses the name of something that was removed, possibly in an
@@ -118,7 +118,7 @@ def with_installed_case(fix: Prose, app_label: str, options: str = "") -> Prose:
     apps in one distribution. Syzygy treats those apps as the project's own rather than
     third-party, so ``fix`` may tell the user to edit a file in ``site-packages``.
     """
-    if not conf.is_installed(app_label):
+    if not third_party.is_installed(app_label):
         return fix
     return (
         "This file is part of an installed application, so don't edit it. Stop the old "

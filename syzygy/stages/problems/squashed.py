@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
-from syzygy import conf
+from syzygy import third_party
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.exceptions import AmbiguousStage, StageError
@@ -112,7 +112,7 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
         is_by_rule = item.verdict.code not in {DECLARED, PREPARE.code}
         if item.verdict.required_stage is Stage.POST_DEPLOY and not is_by_rule:
             return True
-    if conf.is_third_party(squashed.migration.app_label):
+    if third_party.is_third_party(squashed.migration.app_label):
         # Users can't edit a third-party migration, so don't reject it. If it isn't safe
         # in either stage, it runs with a warning in the stage given by a setting such
         # as MIGRATION_THIRD_PARTY_STAGES_FALLBACK.
@@ -135,6 +135,6 @@ def _make_error(squashed: Migration, original: Migration) -> AmbiguousStage:
         "Delete the squashed migration and squash again once the originals have been "
         "deployed. Point any migration that depends on it at the last original instead."
     )
-    if conf.is_third_party(squashed.app_label):
+    if third_party.is_third_party(squashed.app_label):
         fix = "Give the squashed migration a stage in MIGRATION_STAGES_OVERRIDE."
     return AmbiguousStage(squashed, reason, fix)

@@ -434,7 +434,9 @@ def test_rewritten_example_of_a_third_party_app_is_still_reported(
     form: str,
 ) -> None:
     """The example renames ``Token.key``, so "shop" gets that model."""
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: label == "shop")
+    monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda label: label == "shop"
+    )
     token = "migrations.CreateModel('Token', [('key', models.IntegerField())])"
     write_class_bodies(committed_shop, f"operations = [{token}]")
     migrate()

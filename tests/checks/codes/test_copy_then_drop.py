@@ -1200,7 +1200,9 @@ def test_copy_of_a_forgotten_column_is_refused_and_downtime_loses_nothing(
     """The field leaves the state first, and then SQL copies and drops its column."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=3)
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda _: is_third_party)
+    books.monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda _: is_third_party
+    )
     for operations in files:
         books.add(*operations)
     books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN pages", ""))

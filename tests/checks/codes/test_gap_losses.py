@@ -174,7 +174,9 @@ def test_gap_in_a_third_party_app_is_accepted_in_the_settings(
     books.deploy(options={"constraints": [at_least(0)]}, pages=IntegerField())
     books.add(migrations.RemoveConstraint("Book", "enough"))
     books.add(migrations.AddConstraint("Book", at_least(1)))
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    books.monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda app_label: True
+    )
     error = refusal()
     assert "# syzygy: ignore" not in error
 
@@ -189,7 +191,9 @@ def test_gap_in_a_third_party_app_is_avoided_with_downtime(books: Books) -> None
     books.deploy(options={"constraints": [at_least(0)]}, pages=IntegerField())
     books.add(migrations.RemoveConstraint("Book", "enough"))
     books.add(migrations.AddConstraint("Book", at_least(1)))
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    books.monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda app_label: True
+    )
     assert 'stop the old release and run "migrate" without --pre-deploy' in refusal()
 
     migrate()

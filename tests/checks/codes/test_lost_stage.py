@@ -23,7 +23,9 @@ def deployed_package(books: Books) -> None:
     """Deploy "shop" as a third-party app, with one book titled " Emma"."""
     books.deploy()
     books.insert(title=" Emma")
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
+    books.monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda app: app == "shop"
+    )
 
 
 @pytest.mark.parametrize(

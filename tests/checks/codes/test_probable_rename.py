@@ -346,7 +346,9 @@ def test_several_fields_get_one_warning(books: Books) -> None:
 def test_third_party_app_gets_no_warning(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
+    books.monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda app: app == "shop"
+    )
     books.add(ADD_NULLABLE_TOTAL)
     books.add(REMOVE_PAGES)
 

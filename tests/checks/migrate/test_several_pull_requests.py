@@ -249,7 +249,7 @@ def test_third_party_models_are_not_to_be_edited(books: Books, settings: Any) ->
     books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
     books.add(TRIM_TITLES)
     books.add(migrations.RenameField("Book", "size", "pages"))
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    books.monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0003_step": Stage.POST_DEPLOY}
 
     assert DEPLOY_EARLIER in refusal()

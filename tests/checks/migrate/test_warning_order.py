@@ -31,7 +31,9 @@ def test_warnings_are_ordered_by_check_and_not_by_migration(
     They follow the order of the checks, whatever order the migrations are in.
     """
     settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: label == "press")
+    monkeypatch.setattr(
+        "syzygy.third_party.is_third_party", lambda label: label == "press"
+    )
 
     # The old release has five models, one of them in a third-party app.
     key = "id", models.BigAutoField(primary_key=True)

@@ -7,7 +7,7 @@ from django.core.management import CommandError
 from django.db import IntegrityError, connection, migrations
 from django.db.models import IntegerField, ManyToManyField, UniqueConstraint
 
-from syzygy.database.journal.tables import ENTRIES_TABLE
+from syzygy.database.journal.schema import ENTRIES_TABLE
 from tests.support.books import Books, rename_by_conversion
 from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with

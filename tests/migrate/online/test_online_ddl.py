@@ -899,7 +899,7 @@ def test_new_field_can_take_the_old_name_of_a_renamed_one(
     It must not be mistaken for the new field's column, or prevent adding that.
     """
     deploy_large_order_table(books)
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
     again = migrations.AddField("Order", "number", IntegerField(null=True))
     books.add(migrations.RenameField("Order", "number", "amount"), again, name="again")
 

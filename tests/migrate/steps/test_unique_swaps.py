@@ -17,7 +17,7 @@ from django.db.models import (
 )
 from django.db.models.functions import Lower
 
-from syzygy import Stage, conf
+from syzygy import Stage, third_party
 from tests.support.books import Books
 from tests.support.commands import migrate, refusal, run
 from tests.support.diagnostics import find_codes
@@ -575,7 +575,7 @@ def test_gap_in_a_third_party_app_is_refused_until_a_setting_accepts_it(
         migrations.RunSQL("UPDATE shop_book SET pages = 0 WHERE pages < 0", ""),
         migrations.AddConstraint("book", unique("title", "pages", name="new")),
     )
-    books.monkeypatch.setattr(conf, "is_third_party", lambda app_label: True)
+    books.monkeypatch.setattr(third_party, "is_third_party", lambda app_label: True)
 
     assert '"shop.0002_step": ["constraint-gap"],' in refusal()
 

@@ -38,7 +38,7 @@ def _few_apps(settings: Any, database: None) -> None:
 @pytest.fixture
 def as_third_party_app(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat every app as a third-party app."""
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
 
 
 def assert_no_temporary_changes() -> None:

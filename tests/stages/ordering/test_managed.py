@@ -78,7 +78,7 @@ def test_column_stays_if_its_field_is_removed_after_the_model_is_unmanaged(
 def test_column_stays_if_a_package_removes_its_field_in_a_file_that_is_split(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
     deploy_book_and_shelf(books, managed=True)
     books.add(
         migrations.AddField("Shelf", "size", IntegerField(null=True)),

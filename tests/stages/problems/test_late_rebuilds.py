@@ -279,7 +279,7 @@ def test_advised_override_keeps_a_third_party_apps_values(
     books.deploy()
     books.add(ADD_PAGES)
     books.add(REBUILD_PAGES, name="rebuild")
-    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    books.monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
     message = read_refusal()
     assert "Stop the old release, and migrate without --pre-deploy" in message
     assert '"shop.0003_rebuild": Stage.PRE_DEPLOY' in message

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from django.db.migrations import Migration
 
-from syzygy import conf
+from syzygy import third_party
 from syzygy.analysis.columns import describe_names
 from syzygy.analysis.usage import find_lost_for_good, find_uses
 from syzygy.database.journal.loader import History
@@ -122,7 +122,7 @@ def _may_skip_reverse(migration: Migration) -> bool:
     Don't if it's in a third-party app, or if an operation does nothing going forward
     and so only exists for its reverse.
     """
-    if conf.is_third_party(migration.app_label):
+    if third_party.is_third_party(migration.app_label):
         return False
     return not any(
         info.is_noop or (info.is_sql and not info.sql)
