@@ -63,15 +63,21 @@ class CodeText:
     def add_string(self, text: str) -> None:
         """Add a Python string or an SQL statement, along with the words in it."""
         self.strings.add(text.lower())
-        for word in re.findall(r"\w+", _CLAUSES.sub(" ", text).lower()):
-            self.words.update([word, *word.split("__")])
-        self.words.discard("")
+        self.words |= _find_words(text)
 
     def add_names(self, names: Iterable[str]) -> None:
         """Add attribute names or global names."""
         for name in names:
             self.names.add(name)
             self.words.add(name.lower())
+
+
+# Cached because several checks read the same SQL, which may be very long.
+@lru_cache(maxsize=16)
+def _find_words(text: str) -> set[str]:
+    words = set(re.findall(r"\w+", _CLAUSES.sub(" ", text).lower()))
+    parts = {part for word in words if "__" in word for part in word.split("__")}
+    return words | (parts - {""})
 
 
 def read_names(function: object) -> set[str]:

@@ -6,7 +6,7 @@ from typing import Any
 
 from django.db.models import Field, Model
 
-from syzygy.utils import internals
+from syzygy.utils import internals, memo
 
 # Field options that affect the column but aren't part of its type.
 _OPTIONS_BESIDE_TYPE = (
@@ -92,6 +92,7 @@ def with_type(field: Field, other: Field) -> Field:
     return with_options(other, **options)
 
 
+@memo.by_identity
 def _make_subclass(field_class: type[Field]) -> type[Field]:
     """Return a subclass of ``field_class`` with :class:`_WithOptions` mixed in."""
     bases = (_WithOptions, field_class)
@@ -114,7 +115,7 @@ def get_class(field: Field) -> type:
 def restore_classes(model: type[Model]) -> None:
     """Restore the original class of any field that :func:`with_options` created.
 
-    :func:`with_options` gives each copy its own subclass. Django compares field classes
+    :func:`with_options` gives each copy a subclass. Django compares field classes
     to work out an expression's output type, so it could treat a copied ``CharField``
     and an ordinary one as mixed types.
     """

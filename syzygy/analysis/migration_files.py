@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import lru_cache
 
 from django.db.migrations import Migration
 
@@ -43,21 +44,34 @@ def read_place(migration: Migration, position: int | None) -> tuple[int, set[str
     Use the line of the ``Migration`` class if ``position`` is ``None`` or the operation
     can't be located.
     """
-    lines = read_lines(migration.__module__)
-    tree = ast.parse("".join(lines))
-    other_spans = _find_operation_spans(tree, len(migration.operations))
-    line = _find_class_line(tree)
-    if position is not None and other_spans:
-        line = other_spans.pop(position).line
+    source = "".join(read_lines(migration.__module__))
+    places = _read_places(source, len(migration.operations))
+    line, by_comments = places.get(position, places[None])
+    by_settings = conf.get_ignored_codes(migration.app_label, migration.name)
+    return line, by_comments | by_settings
+
+
+# Cached because a check may ask about each of a file's operations.
+@lru_cache(maxsize=16)
+def _read_places(source: str, count: int) -> dict[int | None, tuple[int, set[str]]]:
+    """Map the operations' positions, and ``None``, to a line and its ignored codes."""
+    tree, lines = ast.parse(source), source.split("\n")
+    spans = _find_operation_spans(tree, count)
+
+    def find_codes(numbers: Iterable[int]) -> set[str]:
+        return find_ignored_codes(lines[number - 1] for number in numbers)
 
     # A comment anywhere in the file applies, unless it belongs to another operation.
-    applicable_lines = []
-    for number, text in enumerate(lines, start=1):
-        is_in_other_operation = any(number in span.all_lines for span in other_spans)
-        if number == line or not is_in_other_operation:
-            applicable_lines.append(text)
-    by_settings = conf.get_ignored_codes(migration.app_label, migration.name)
-    return line, find_ignored_codes(applicable_lines) | by_settings
+    numbers = set(range(1, len(lines) + 1))
+    shared = find_codes(numbers.difference(*(span.all_lines for span in spans)))
+    class_line = _find_class_line(tree)
+    return {
+        None: (class_line, shared | find_codes([class_line])),
+        **{
+            position: (span.line, shared | find_codes(span.all_lines))
+            for position, span in enumerate(spans)
+        },
+    }
 
 
 def find_ignored_codes(lines: Iterable[str]) -> set[str]:

@@ -1,21 +1,24 @@
-"""Cache results that depend only on the migration files while migrating many tenants.
+"""Cache results that depend only on the migration files.
 
-Nothing is cached outside a :func:`remembering` block, because tests change the files
-between commands. Every tenant gets the same objects, so copy a result before modifying
-it.
+:func:`recall` is for migrating many tenants. It caches nothing outside a
+:func:`remembering` block, because tests change the files between commands. Every caller
+gets the same objects, so copy a result before modifying it.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar, cast
+from functools import wraps
+from typing import TypeVar, TypeVarTuple, cast
 
 from django.db.migrations import Migration
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 # Caps memory use when the tenants are in many different states.
 _CAPACITY = 50
+_CAPACITY_BY_IDENTITY = 10_000
 
 _results: ContextVar[dict[Hashable, object] | None] = ContextVar(
     "results", default=None
@@ -55,3 +58,24 @@ def identify(migrations: Iterable[Migration]) -> Hashable:
     or skips an operation.
     """
     return tuple((str(migration), *migration.operations) for migration in migrations)
+
+
+def by_identity(function: Callable[[*Ts], T]) -> Callable[[*Ts], T]:
+    """Cache a function of objects that never change, such as the fields of a state.
+
+    ``functools.cache`` won't do, because a field is equal to its altered copies.
+    """
+    # Holding on to the arguments keeps their IDs from being reused.
+    results: dict[tuple[int, ...], tuple[T, object]] = {}
+
+    @wraps(function)
+    def call(*arguments: *Ts) -> T:
+        key = tuple(map(id, arguments))
+        cached = results.get(key)
+        if cached is None:
+            if len(results) >= _CAPACITY_BY_IDENTITY:
+                results.clear()
+            cached = results[key] = function(*arguments), arguments
+        return cached[0]
+
+    return call

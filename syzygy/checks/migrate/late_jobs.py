@@ -134,14 +134,15 @@ def drops_in_reverse(migration: Migration) -> bool:
 
 def _find_repeated_copies(planner: Planner) -> Iterator[Loss]:
     """Yield the data migrations that would copy again over the values they left."""
-    copies = {
-        get_key(migration): words
+    candidates = [
+        migration
         for migration in planner.schedule.running
-        if (words := read_code(migration)) and is_routed_here(planner, migration)
-    }
-    history = planner.journal.get_since(0) if copies else []
-    for key, words in copies.items():
-        if _has_left_values(planner, key, words, history):
+        if runs_code(planner, migration)
+    ]
+    history = planner.journal.get_since(0) if candidates else []
+    for migration in candidates:
+        key = get_key(migration)
+        if _has_left_values(planner, migration, history):
             yield Loss(
                 key,
                 "repeated-copy",
@@ -153,18 +154,13 @@ def _find_repeated_copies(planner: Planner) -> Iterator[Loss]:
 
 
 def _has_left_values(
-    planner: Planner,
-    key: MigrationKey,
-    words: set[str],
-    history: list[DeploymentRecord],
+    planner: Planner, migration: Migration, history: list[DeploymentRecord]
 ) -> bool:
-    """Return whether code copied a removed field, and its rollback kept the copy.
-
-    ``words`` holds the words in the code, which is in the migration ``key``.
-    """
+    """Return whether code copied a removed field, and its rollback kept the copy."""
     # Imported here because a plain "migrate" rarely needs it.
     from syzygy.stages.data_migrations.reverse_copies import find_reversed_code
 
+    key = get_key(migration)
     reverted = [
         record
         for record in history
@@ -181,6 +177,7 @@ def _has_left_values(
         if item.id > record.id and run.is_reverted
     }
     infos = {k: analyze_migration(files[k]) for k in runs.keys() & files.keys()}
+    words = read_code(migration)
     # The migrations that remove the copy's source, and those that add its target.
     sources = [k for k in infos if _names(words, (info.dropped for info in infos[k]))]
     targets = [k for k in infos if _names(words, (info.added for info in infos[k]))]
@@ -206,8 +203,8 @@ def read_code(migration: Migration) -> set[str]:
     return words
 
 
-def is_routed_here(planner: Planner, migration: Migration) -> bool:
-    """Return whether the routers let any of a migration's code run in this database."""
+def runs_code(planner: Planner, migration: Migration) -> bool:
+    """Return whether a migration has code or SQL that's routed to this database."""
     alias = planner.connection.alias
     return any(
         info.is_custom

@@ -13,7 +13,7 @@ from syzygy.analysis.fields import find_field, get_column
 from syzygy.analysis.lineage import Lineage, TrackedItem
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.checks.base.copies import find_unreversed_copies
-from syzygy.checks.migrate.late_jobs import drops_in_reverse, is_routed_here, read_code
+from syzygy.checks.migrate.late_jobs import drops_in_reverse, read_code, runs_code
 from syzygy.checks.migrate.losses import FormatCommand, Loss
 from syzygy.constants import Stage
 from syzygy.database.rows import conversion_trials
@@ -55,7 +55,7 @@ def find_losses(planner: Planner, format_command: FormatCommand) -> Iterator[Los
     withdrawn = _add_pending(planner, running)
     if has_first_command and any(map(find_reversed_code, running)):
         schedule = _schedule_both_commands(planner, running, withdrawn)
-        here = [item for item in running if is_routed_here(planner, item)]
+        here = [item for item in running if runs_code(planner, item)]
         yield from _find_late_reverses(schedule, here)
     yield from _find_only_copies(planner, running, withdrawn)
     yield from _find_older_data(planner, running)
@@ -95,7 +95,7 @@ def _find_cascades(
     plan = planner.schedule.migration_plan
     judged_by_key = {judged.key: judged for judged in planner.schedule.judged}
     for migration in filter(find_reversed_code, running):
-        if not is_routed_here(planner, migration):
+        if not runs_code(planner, migration):
             continue
         key = get_key(migration)
         actual = planner.history.get_state(plan[: plan.index((migration, True))])
@@ -133,7 +133,7 @@ def _find_only_copies(
     schedule = _schedule_both_commands(planner, running, withdrawn)
     copies = find_unreversed_copies(schedule, planner.database.backend)
     for migration, names in copies.items():
-        if not is_routed_here(planner, migration):
+        if not runs_code(planner, migration):
             continue
         yield Loss(
             get_key(migration),

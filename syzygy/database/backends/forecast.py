@@ -47,6 +47,8 @@ class Forecast:
     # Whether the plan is for people to read, which makes it worth trying out statements
     # even on small tables.
     is_printed: bool = False
+    # Maps each table that the current step's SQL names to its name in the catalog.
+    resolved_tables: dict[str, str] = field(default_factory=dict)
 
     def add(self, statement: Statement) -> None:
         """Record a planned statement, and its effect on table names and triggers."""
@@ -68,7 +70,7 @@ class Forecast:
     def copy(self) -> "Forecast":
         """Return an independent copy to plan another step with.
 
-        ``caveats`` starts out empty, since those only apply to the current step.
+        ``caveats`` and ``resolved_tables`` start empty, since they're for one step.
         """
         statements = defaultdict(list)
         for table, planned in self.statements.items():

@@ -1,6 +1,6 @@
 """The database's actual schema: the declared models plus any temporary changes."""
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple, Self
 
@@ -34,8 +34,10 @@ from syzygy.migrate.transitional.translation import (
     build_elements,
     find_earlier_place,
     find_element,
+    find_elements,
     find_temporary_changes,
 )
+from syzygy.utils import memo
 
 # With these statuses, a temporary change may or may not be in the database. Either it's
 # being made or removed, or it hasn't been confirmed against the catalog yet.
@@ -86,10 +88,8 @@ class TransitionalSchema:
 
     def read_journal(self) -> Self:
         """Apply the active temporary changes to ``state``, and return ``self``."""
-        for entry in self._read_entries():
-            if self._is_in_effect(entry):
-                self._include(entry, place=entry.key)
-        self._build_state()
+        entries = filter(self._is_in_effect, self._read_entries())
+        self._build_state([(entry.key, entry) for entry in entries])
         return self
 
     def carry_back(self, migration: Migration, models: ProjectState) -> Self:
@@ -101,12 +101,13 @@ class TransitionalSchema:
         earlier = schema_class(self.journal, models, self.known_defaults)
         infos = analyze(migration.operations, migration.app_label)
         added = {info.added for info in infos}
-        for key, entry in self.entries:
-            if (key.model, key.name) in added:
-                continue  # Any earlier column with this name is a different column.
-            place = find_earlier_place(entry.key, key, migration, before=models)
-            earlier._include(entry, place)  # noqa: SLF001
-        earlier._build_state()  # noqa: SLF001
+        placed = [
+            (find_earlier_place(entry.key, key, migration, before=models), entry)
+            for key, entry in self.entries
+            # Any earlier column with an added field's name is a different column.
+            if (key.model, key.name) not in added
+        ]
+        earlier._build_state(placed)  # noqa: SLF001
         return earlier
 
     def _read_entries(self) -> list[Entry]:
@@ -114,21 +115,19 @@ class TransitionalSchema:
         entries = self.journal.get_entries()
         return [entry for entry in entries if entry.key.kind.is_transitional]
 
-    def _include(self, entry: Entry, place: EntryKey) -> None:
-        """Add a journal entry to ``entries`` if ``models`` has its field or constraint.
+    def _build_state(self, placed: Sequence[tuple[EntryKey, Entry]]) -> None:
+        """Apply the journal entries whose field or constraint is in ``models``.
 
-        ``place`` is the entry's key, using the table and column names from ``models``.
-        It only differs from ``entry.key`` when a rename is about to be unapplied.
+        Each comes with its key, using the table and column names from ``models``. That
+        only differs from ``entry.key`` when a rename is about to be unapplied.
         """
-        if place.kind is EntryKind.SYNC_TRIGGER:
-            return
-        key = self._find_element(place)
-        if key is not None:
-            self.entries.append((key, entry))
-
-    def _build_state(self) -> None:
-        elements = self._build_elements(self.entries)
-        self.assume(elements)
+        keys = find_elements(self.models, (place for place, _ in placed))
+        self.entries = [
+            (keys[place], entry)
+            for place, entry in placed
+            if place in keys and place.kind is not EntryKind.SYNC_TRIGGER
+        ]
+        self.assume(self._build_elements(self.entries))
 
     def _find_element(self, place: EntryKey) -> ElementKey | None:
         """Return the key of the field or constraint a journal key refers to, if any."""
@@ -161,8 +160,8 @@ class TransitionalSchema:
 
     def _render_models(self, entries: Iterable[Entry]) -> dict[ModelKey, type[Model]]:
         """Return the model classes that these entries refer to."""
-        keys = [self._find_element(entry.key) for entry in entries]
-        return get_models_by_key(self.models, {key.model for key in keys if key})
+        keys = find_elements(self.models, (entry.key for entry in entries))
+        return get_models_by_key(self.models, {key.model for key in keys.values()})
 
     def _find_discrepancy(
         self, entry: Entry, classes: Mapping[ModelKey, type[Model]]
@@ -391,6 +390,7 @@ def _get_field_operations(
         yield ops.AlterField(model_name, name, target)
 
 
+@memo.by_identity
 def _is_same_column(field: Field, other: Field) -> bool:
     """Return whether two fields match in every way a temporary change can affect.
 

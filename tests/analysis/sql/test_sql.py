@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from sqlparse.lexer import Lexer
 
+from syzygy.analysis.sql import text
 from syzygy.analysis.sql.actions import find_altered_defaults, find_ddl_actions
 from syzygy.analysis.sql.locks import Blocks, get_locking, locks_table
 from syzygy.analysis.sql.text import SQL, find_table, parse
@@ -241,7 +241,7 @@ def test_savepoints_are_not_parsed(
 ) -> None:
     """Each ``get_or_create()`` in a loop has a new name for its savepoint."""
     sql = f'{command} "s1400_x1"'
-    monkeypatch.delattr(Lexer, "get_tokens")
+    monkeypatch.delattr(text, "_tokenize")
 
     assert not locks_table(sql, vendor)
     assert get_control(sql, vendor, in_transaction=True) == TransactionControl()

@@ -121,7 +121,7 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
     locking = statement.locking
     is_projects_own_sql = not (statement.placeholders or statement.needs_no_scan)
     if is_projects_own_sql:
-        statement = _resolve_table(backend, statement)
+        statement = _resolve_table(backend, statement, forecast)
         if locking.runs_query:
             accesses.append(UNKNOWN_WORK)
     if locking.lock != NO_LOCK:
@@ -166,17 +166,14 @@ def find_named_tables(backend: Backend, script: SQL) -> set[str]:
 
     These are the tables that :func:`analyze` may report for the script's statements.
     """
-    referenced: list[str] = []
-    # Long scripts tend to repeat the same few tables, so resolve each name only once.
-    statements_by_target = {}
-    for parsed in parse(script, "postgresql"):
-        target = find_table(parsed.sql, "postgresql")
-        statements_by_target[target] = Statement(parsed.sql, vendor="postgresql")
-        referenced += find_captures(parsed.sql, _REFERENCED_TABLE, "postgresql")
+    # Long scripts tend to repeat the same few tables, so look at each name only once.
+    statements_by_target = {item.table: item for item in parse(script, "postgresql")}
+    referenced = find_captures(script, _REFERENCED_TABLE, "postgresql")
     tables = {unquote(table) for table in referenced}
     tables.update(find_targets_of_dropped_keys(backend, script))
-    for statement in statements_by_target.values():
-        tables.add(_resolve_table(backend, statement).table)
+    for parsed in statements_by_target.values():
+        statement = Statement(parsed.sql, vendor="postgresql")
+        tables.add(_resolve_table(backend, statement, Forecast()).table)
     return tables - {""}
 
 
@@ -188,12 +185,16 @@ def find_tables_of_dropped_indexes(backend: Backend, sql: str) -> set[str]:
     return tables
 
 
-def _resolve_table(backend: Backend, statement: Statement) -> Statement:
+def _resolve_table(
+    backend: Backend, statement: Statement, forecast: Forecast
+) -> Statement:
     """Return the statement with its table name normalized to match ``db_table``."""
     target = find_table(statement.sql, "postgresql")
     if not target or "`" in target:
         return statement
-    table = backend.query_value(_RESOLVE_TABLE, target)
+    if target not in forecast.resolved_tables:
+        forecast.resolved_tables[target] = backend.query_value(_RESOLVE_TABLE, target)
+    table = forecast.resolved_tables[target]
     if not table:
         return statement
     return replace(statement, placeholders={"table": table})
