@@ -55,6 +55,15 @@ class Migration(migrations.Migration):
     dependencies = [("shop", "0001_initial")]
     operations = [migrations.RemoveField("customer", "phone")]
 """
+STOCK = """
+from django.db import migrations, models
+
+REQUIRED, OPTIONAL = models.IntegerField(default=0), models.IntegerField(null=True)
+
+class Migration(migrations.Migration):
+    dependencies = [("shop", "{}")]
+    operations = [migrations.{}]
+"""
 ACCEPT = "--accept-loss shop.0002_remove_phone"
 
 
@@ -176,3 +185,27 @@ def test_offered_command_keeps_the_quorum(
         list(pool.map(lambda shop: succeed(shop, offered[-1]), clusters))
 
     assert find_tenants_with_phone() == []
+
+
+def test_rollback_is_refused_before_it_changes_any_schema(
+    called_off_removal: Shop,
+) -> None:
+    """Only the second tenant has a NULL that the old default would replace."""
+    shop = called_off_removal
+    for name, before, field in [
+        ("0003_stock", "0002_remove_phone", "AddField('product', 'stock', REQUIRED)"),
+        ("0004_optional", "0003_stock", "AlterField('product', 'stock', OPTIONAL)"),
+    ]:
+        shop.write(f"shop/migrations/{name}.py", STOCK.format(before, field))
+        shop.write("config/settings.py", f'MIGRATION_RELEASE = "{name}"')
+        succeed(shop, "migrate --pre-deploy")
+        succeed(shop, "migrate")
+    with connect(DATABASE) as cursor:
+        cursor.execute("INSERT INTO globex.shop_product (name, price) VALUES ('a', 1)")
+
+    output, status = shop.run("python manage.py migrate --rollback-to 0003_stock")
+
+    assert status == 1
+    assert "In globex: The NULLs in shop_product.stock" in output
+    assert "Unapplying" not in output
+    succeed(shop, find_offered(output)[-1])

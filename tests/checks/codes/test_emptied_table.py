@@ -125,3 +125,14 @@ def test_advised_marker_keeps_the_new_releases_rows(books: Books) -> None:
     migrate()
 
     assert column("title") == ["new"]
+
+
+def test_reverse_lambda_on_the_same_line_may_empty_the_table(books: Books) -> None:
+    books.deploy()
+    rows = "lambda apps, editor: apps.get_model('shop', 'Book').objects"
+    seed = f"migrations.RunPython({rows}.create(title='a'), {rows}.all().delete())"
+    write(books, 2, seed, "stage = Stage.POST_DEPLOY")
+
+    roll_out()
+
+    assert column("title") == ["a"]

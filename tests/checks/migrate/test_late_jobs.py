@@ -560,3 +560,75 @@ def test_late_second_command_of_a_canceled_rollback_is_refused(books: Books) -> 
     run("migrate", "shop", "0001", status=1)
 
     assert column("isbn") == ["978"]
+
+
+def test_late_job_that_names_the_last_migration_leaves_the_default(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.add(migrations.AddField("Book", "pages", models.IntegerField(default=7)))
+    migrate("--pre-deploy", "shop", "0002")
+    migrate("--pre-deploy", "--rollback-to", old_release())
+
+    first, second, _ = find_offered(run("migrate", "shop", "0002", status=1))
+    execute("INSERT INTO shop_book (title) VALUES ('From the old release')")
+
+    assert column("pages") == [7]
+    run_pasted(first, second)
+    assert read_status()["temporary"] == []
+
+
+def test_late_job_is_refused_if_its_migration_was_squashed(books: Books) -> None:
+    """The squash was half applied, so the journal has the names that it replaces."""
+    books.deploy("'Emma', 474", pages=models.IntegerField(default=0))
+    old = read_status()["release"]["name"]
+    books.add(migrations.AddField("Book", "cents", models.IntegerField(null=True)))
+    roll_out()
+    books.add(migrations.RemoveField("Book", "pages"))
+    run("squashmigrations", "shop", "0002", "0003", "--noinput")
+    migrate("--pre-deploy")
+    migrate("--pre-deploy", "--rollback-to", old)
+    migrate("--rollback-to", old)
+
+    with refused_with("called-off"):
+        migrate()
+
+    assert column("pages") == [474]
+
+
+@pytest.mark.usefixtures("postponed_removal")
+def test_prune_is_not_a_late_job() -> None:
+    migrate("--pre-deploy", "--rollback-to", "v1")
+
+    migrate("shop", "--prune")
+
+    assert column("pages") == [474]
+
+
+def test_newer_release_supersedes_nothing_if_its_first_command_failed(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.add(migrations.AddField("Book", "code", char(5, default="")))
+    migrate("--pre-deploy")
+    books.add(migrations.RunSQL("DELETE FROM missing", ""), stage="pre_deploy")
+    books.add(migrations.AlterField("Book", "code", char(9, default="")))
+    run("migrate", "--pre-deploy", status=1)
+
+    with without(books, "shop.0003_step", "shop.0004_step"):
+        migrate()
+
+    assert read_status()["temporary"] == []
+
+
+def test_rollback_may_go_back_one_migration_at_a_time(books: Books) -> None:
+    books.deploy()
+    for name in "pages", "cents":
+        books.add(migrations.AddField("Book", name, models.IntegerField(null=True)))
+    roll_out()
+    migrate("--pre-deploy", "shop", "0001")
+
+    migrate("shop", "0002")
+    migrate("shop", "0001")
+
+    assert books.column_names() == {"id", "title"}

@@ -6,7 +6,7 @@ from django.db import migrations, models
 from syzygy import Stage
 from syzygy.operations import Backfill
 from tests.support.books import Books
-from tests.support.commands import migrate, roll_out, run
+from tests.support.commands import migrate, read_status, roll_out, run
 from tests.support.diagnostics import refused_with
 from tests.support.offered_commands import find_offered, run_pasted
 from tests.support.rollbacks import old_release
@@ -175,3 +175,24 @@ def test_copy_from_a_deleted_model_isnt_repeated(books: Books) -> None:
         migrate("--pre-deploy")
 
     assert column("cents") == [500]
+
+
+def test_copy_isnt_repeated_if_a_later_release_removed_its_source(books: Books) -> None:
+    books.deploy("'Emma', 5", price=models.IntegerField(default=0))
+    old = read_status()["release"]["name"]
+    books.add(migrations.AddField("Book", "cents", models.IntegerField(null=True)))
+    books.add(
+        migrations.RunSQL(PRICE_TO_CENTS, CENTS_TO_PRICE),
+        stage=Stage.PRE_DEPLOY,
+        ignore="copy-then-drop",
+    )
+    roll_out()
+    books.add(migrations.RemoveField("Book", "price"))
+    roll_out()
+    execute("UPDATE shop_book SET cents = 1901")
+    migrate("--pre-deploy", "--rollback-to", old)
+
+    with refused_with("repeated-copy"):
+        migrate("--pre-deploy")
+
+    assert column("cents") == [1901]

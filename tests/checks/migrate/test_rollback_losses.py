@@ -441,3 +441,68 @@ class TestConversion:
         migrate("--rollback-to", old_release())
 
         assert column("price") == [5]
+
+
+def test_nulls_are_found_in_a_renamed_field(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0, db_column="pages"))
+    optional = models.IntegerField(null=True, db_column="pages")
+    books.add(migrations.RenameField("Book", "pages", "length"))
+    books.add(migrations.AlterField("Book", "length", optional))
+    migrate()
+    execute("INSERT INTO shop_book (title) VALUES ('Emma')")
+
+    with refused_with("changed-values"):
+        migrate("--rollback-to", old_release())
+
+    assert column("pages") == [None]
+
+
+def test_nulls_are_not_replaced_with_blanks(books: Books) -> None:
+    """SQLite would fill them as it copies the table. The servers reject them."""
+    books.deploy(code=models.CharField(max_length=5, blank=True))
+    optional = models.CharField(max_length=5, blank=True, null=True)
+    books.add(migrations.AlterField("Book", "code", optional))
+    roll_out()
+    execute("INSERT INTO shop_book (title) VALUES ('Emma')")
+
+    run("migrate", "--rollback-to", old_release(), status=1)
+
+    assert column("code") == [None]
+
+
+def test_renamed_conversion_is_rolled_back_one_release_at_a_time(books: Books) -> None:
+    books.deploy("'Emma', 5", price=models.IntegerField(null=True))
+    first = read_status()["release"]["name"]
+    books.add(
+        migrations.AddField("Book", "cents", models.IntegerField(null=True)),
+        ConvertFields("Book", {"cents": F("price") * 100}, {"price": F("cents") / 100}),
+        migrations.RemoveField("Book", "price"),
+    )
+    roll_out()
+    second = read_status()["release"]["name"]
+    books.add(migrations.RenameField("Book", "cents", "amount"))
+    migrate()
+
+    assert "before that rename" in run("migrate", "--rollback-to", first, status=1)
+
+    migrate("--rollback-to", second)
+    migrate("--rollback-to", first)
+    assert column("price") == [5]
+
+
+class KeepsCodeOut:
+    def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
+        return "elsewhere" not in hints
+
+
+def test_copy_that_is_routed_elsewhere_is_no_loss(books: Books, settings: Any) -> None:
+    settings.DATABASE_ROUTERS = [KeepsCodeOut()]
+    books.deploy("'Emma', 5", price=models.IntegerField(default=0))
+    books.add(migrations.AddField("Book", "cents", models.IntegerField(null=True)))
+    books.add(migrations.RunSQL(PRICE_TO_CENTS, "", hints={"elsewhere": True}))
+    books.add(migrations.RemoveField("Book", "price"))
+    migrate()
+
+    migrate("--rollback-to", old_release())
+
+    assert applied() == ["0001"]
