@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -308,3 +310,164 @@ def test_hook_is_not_written_without_the_settings(
         run("insert_git_hooks")
 
     assert not Path(".git/hooks/commit-msg").exists()
+
+
+@pytest.fixture
+def unsafe_change(repository: Project) -> Project:
+    """Install the hook after a first commit, and stage a rename that it refuses."""
+    commit()
+    run("insert_git_hooks")
+    repository.add(
+        "shop", "0002_rename", [migrations.RenameModel("Product", "Article")]
+    )
+    git("add", ".")
+    return repository
+
+
+def commit_in_editor(
+    project: Project, message: str, *options: str, **environment: str
+) -> subprocess.CompletedProcess[str]:
+    """Commit with an editor that types a message above the text that Git prepared."""
+    Path(".git/typed").write_text(f"{message}\n")
+    editor = 'cat .git/typed "$1" >.git/edited && cp .git/edited'
+    return subprocess.run(
+        ["git", *GIT_IDENTITY, "commit", *options],
+        check=False,
+        env=project.environment(GIT_EDITOR=editor, **environment),
+        capture_output=True,
+        text=True,
+        errors="replace",
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("comment_character", "template"),
+    [
+        ("#", "# If the check is wrong, add [allow-unsafe-migrations]."),
+        (";", "; If the check is wrong, add [allow-unsafe-migrations]."),
+        ("auto", "# If the check is wrong, add [allow-unsafe-migrations]."),
+        (";", "# If the check is wrong, add [allow-unsafe-migrations]."),
+        ("#", "Checklist:\r\n- Is [allow-unsafe-migrations] needed? \r\n"),
+    ],
+)
+def test_marker_in_the_commit_template_does_not_skip_the_check(
+    unsafe_change: Project, comment_character: str, template: str
+) -> None:
+    Path(".git/template").write_text(f"\n{template}\n")
+    git("config", "commit.template", ".git/template")
+    git("config", "core.commentChar", comment_character)
+
+    refused = commit_in_editor(unsafe_change, "Rename")
+    allowed = commit_in_editor(unsafe_change, "Rename [allow-unsafe-migrations]")
+
+    assert "error[rename-model]" in refused.stderr
+    assert (refused.returncode, allowed.returncode) == (1, 0)
+
+
+@pytest.mark.slow
+def test_marker_in_a_comment_or_in_the_diff_does_not_skip_the_check(
+    unsafe_change: Project,
+) -> None:
+    Path("notes.txt").write_text("Don't use [allow-unsafe-migrations].\n")
+    git("add", "notes.txt")
+
+    in_diff = commit_in_editor(unsafe_change, "Rename", "--verbose")
+    in_comment = commit_in_editor(unsafe_change, "Rename\n# [allow-unsafe-migrations]")
+
+    assert "error[rename-model]" in in_diff.stderr
+    assert "error[rename-model]" in in_comment.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("style", ["LITERAL", "GLOB", "NOGLOB"])
+def test_pathspec_style_does_not_skip_the_check(
+    unsafe_change: Project, style: str
+) -> None:
+    """Git passes an option such as --literal-pathspecs on to its hooks like this."""
+    environment = {f"GIT_{style}_PATHSPECS": "1"}
+
+    refused = commit_in_editor(unsafe_change, "Rename", **environment)
+
+    assert "error[rename-model]" in refused.stderr
+
+
+@pytest.mark.slow
+def test_hook_works_with_busybox(
+    unsafe_change: Project, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    busybox = shutil.which("busybox")
+    if busybox is None:
+        pytest.skip("BusyBox isn't installed.")
+    programs = tmp_path_factory.mktemp("bin")
+    (programs / "grep").symlink_to(busybox)
+    (programs / "sed").symlink_to(busybox)
+    path = f"{programs}{os.pathsep}{os.environ['PATH']}"
+
+    refused = commit_in_editor(unsafe_change, "Rename", PATH=path)
+    allowed = commit_in_editor(unsafe_change, "[allow-unsafe-migrations]", PATH=path)
+
+    assert "error[rename-model]" in refused.stderr
+    assert allowed.returncode == 0
+
+
+@pytest.mark.parametrize(
+    "shebang",
+    [
+        "#!/home/josh/bin/python",
+        "#!/home/ash/bin/python -u",
+        "#!/usr/bin/env fish",
+        "#!/bin/tcsh",
+        "#!/usr/bin/env pwsh",
+    ],
+)
+def test_interpreter_is_not_mistaken_for_a_shell(
+    repository: Project, shebang: str
+) -> None:
+    hook = Path(".git/hooks/commit-msg")
+    hook.write_text(f"{shebang}\n")
+
+    assert "isn't a shell script" in run("insert_git_hooks", status=1)
+    assert hook.read_text() == f"{shebang}\n"
+
+
+@pytest.mark.parametrize(
+    "shebang",
+    ["#! /bin/sh", "#!/usr/bin/env -S bash -e", "#!/bin/busybox ash", "#!/bin/zsh"],
+)
+def test_shells_are_recognized(repository: Project, shebang: str) -> None:
+    Path(".git/hooks/commit-msg").write_text(f"{shebang}\n")
+
+    assert "Added check_migrations" in run("insert_git_hooks")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "manage.py insert_git_hooks --settings=local",
+        "manage.py insert_git_hooks --settings=other --pythonpath=conf",
+        "-m django insert_git_hooks --settings=local",
+        "-m django insert_git_hooks --settings=other --pythonpath=conf",
+    ],
+)
+def test_hook_finds_the_settings_that_it_was_installed_with(
+    unsafe_change: Project, arguments: str
+) -> None:
+    """The project is in a subfolder, and its default settings don't exist."""
+    Path("back end/conf").mkdir(parents=True)
+    Path("back end/manage.py").write_text(
+        "from django.core.management import execute_from_command_line\n"
+        "execute_from_command_line()\n"
+    )
+    Path("back end/local.py").write_text("from tests.settings import *\n")
+    Path("back end/conf/other.py").write_text("from local import *\n")
+    environment = unsafe_change.environment(DJANGO_SETTINGS_MODULE="missing")
+    command = [sys.executable, *arguments.split()]
+    subprocess.run(command, cwd="back end", env=environment, check=True)
+
+    refused = commit_in_editor(
+        unsafe_change, "Rename", DJANGO_SETTINGS_MODULE="missing"
+    )
+
+    assert "error[rename-model]" in refused.stderr

@@ -22,18 +22,26 @@ SKIP_MARKER = "[allow-unsafe-migrations]"
 # - the first commit, since nothing has been deployed yet;
 # - merges, since the merged migrations were checked when they were first committed;
 # - commits that don't touch a Python file, which can't change a model or a migration.
-SCRIPT = """\
-if git rev-parse --quiet --verify HEAD >/dev/null &&
+# The marker only counts if the author typed it, so it's not looked for in comments, in
+# the diff below the scissors line, or in the lines that come from the commit template.
+# The script avoids pathspecs, whose meaning depends on how git was called, and the long
+# options that BusyBox lacks.
+SCRIPT = r"""if git rev-parse --quiet --verify HEAD >/dev/null &&
     ! git rev-parse --quiet --verify MERGE_HEAD >/dev/null &&
-    ! git diff --cached --quiet -- '*.py' &&
-    ! grep --quiet --fixed-strings '{marker}' "$1"
+    git diff-index --cached --name-only HEAD -- | grep -E '\.py"?$' >/dev/null &&
+    ! sed '/ -* >8 -*$/q' "$1" | git stripspace --strip-comments |
+        grep -aF '{marker}' | grep -qvxF -e "$(
+            git stripspace <"$(git config --path commit.template || echo /dev/null)"
+        )"
 then
     {command} || {{
-        echo 'To commit anyway, add "{marker}" to the commit message.' >&2
+        echo 'To commit anyway, add the line "{marker}" to the commit message.' >&2
         exit 1
     }}
 fi
 """
+# Matches the first line of a script for a POSIX shell.
+SHELL_SHEBANG = re.compile(r"#!.*[/ ](a|ba|da|k|mk|z)?sh(\s|$)")
 EXECUTABLE = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
 
 
@@ -46,7 +54,7 @@ class Command(SyzygyCommand):
     def handle(self, **options: Any) -> None:
         """Write the hook, preserving any other commands that are already in it."""
         hook = _find_hook()
-        command = _get_check_command()
+        command = _get_check_command(options["settings"], options["pythonpath"])
         if not _is_in_repository(hook):
             raise CommandError(
                 f"{hook.resolve()} is outside this repository, so other repositories "
@@ -54,7 +62,7 @@ class Command(SyzygyCommand):
                 f"that hook run this command, but only in this repository: {command}"
             )
         shebang, _, other_commands = _read_hook(hook).partition("\n")
-        if not re.match(r"#!.*sh\b", shebang):
+        if not SHELL_SHEBANG.match(shebang):
             raise CommandError(
                 f"{hook} isn't a shell script. Add this command to it: {command}"
             )
@@ -103,20 +111,30 @@ def _read_hook(hook: Path) -> str:
     return text or "#!/bin/sh\n"
 
 
-def _get_check_command() -> str:
-    """Return the shell command for the hook to run from the root of the work tree."""
-    arguments = ["check_migrations", "--since", "HEAD"]
+def _get_check_command(settings_module: str | None, pythonpath: str | None) -> str:
+    """Return the shell command for the hook to run from the root of the work tree.
+
+    It starts Django in the same way, and in the same folder, as this command.
+    """
     program = Path(sys.argv[0]).resolve()
     if program.name == "manage.py":
-        root = top_level().resolve()
-        relative_path = os.path.relpath(program, root)
-        return shlex.join([sys.executable, relative_path, *arguments])
-    settings_module = os.environ.get("DJANGO_SETTINGS_MODULE")
-    if not settings_module:
-        raise CommandError(
-            "The hook wouldn't be able to find your settings. Run this command with "
-            "manage.py, or set DJANGO_SETTINGS_MODULE.",
-            returncode=2,
-        )
-    arguments.append(f"--settings={settings_module}")
-    return shlex.join([sys.executable, "-m", "django", *arguments])
+        arguments = [os.path.relpath(program)]
+    else:
+        arguments = ["-m", "django"]
+        settings_module = settings_module or os.environ.get("DJANGO_SETTINGS_MODULE")
+        if not settings_module:
+            raise CommandError(
+                "The hook wouldn't be able to find your settings. Run this command "
+                "with manage.py, or set DJANGO_SETTINGS_MODULE.",
+                returncode=2,
+            )
+    arguments += ["check_migrations", "--since", "HEAD"]
+    if settings_module:
+        arguments.append(f"--settings={settings_module}")
+    if pythonpath:
+        arguments.append(f"--pythonpath={pythonpath}")
+    command = shlex.join([sys.executable, *arguments])
+    folder = run_git("rev-parse", "--show-prefix").rstrip("\n")
+    if folder:
+        return f"(cd {shlex.quote(f'./{folder}')} && {command})"
+    return command

@@ -313,3 +313,67 @@ def test_squashed_copy_that_is_followed_by_a_drop_is_reported(
 
     [error] = find_diagnostics(report, "error", "copy-then-drop")
     assert "shop.0002_both mentions and may copy shop.book.pages" in error
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "diff.relative=true",
+        "diff.renames=copies",
+        "diff.external=true",
+        "diff.noprefix=true",
+        "core.ignoreStat=true",
+        "core.autocrlf=true",
+        "core.quotePath=true",
+        "color.ui=always",
+        "submodule.recurse=true",
+    ],
+)
+def test_git_settings_do_not_hide_a_migration(
+    repository: Project,
+    move_migrations: Move,
+    monkeypatch: pytest.MonkeyPatch,
+    setting: str,
+) -> None:
+    """The command runs in a subfolder. One file is edited, one deleted and one new."""
+    git("config", *setting.split("="))
+    move_migrations("web/shop/migrations")
+    repository.add("shop", "0002_empty", [])
+    commit()
+    initial = repository.path("shop", "0001_initial")
+    initial.write_text(initial.read_text().replace("pages", "length"))
+    repository.path("shop", "0002_empty").unlink()
+    repository.add("shop", "0002_new", [])
+    monkeypatch.chdir("web")
+
+    report = run("check_migrations", "--since", "main")
+
+    edited, deleted = find_places(report, "warning", "edited-migration")
+    assert edited.startswith("0001_initial.py")
+    assert deleted.startswith("0002_empty.py")
+    assert "Checked 1 migration:" in report
+
+
+@pytest.mark.parametrize("flag", ["--assume-unchanged", "--skip-worktree"])
+def test_edit_is_reported_although_git_does_not_look_at_the_file(
+    repository: Project, flag: str
+) -> None:
+    initial = repository.path("shop", "0001_initial")
+    git("update-index", flag, str(initial))
+    initial.write_text(initial.read_text().replace("pages", "length"))
+
+    report = run("check_migrations", "--since", "main")
+
+    assert find_codes(report, "error", "warning") == ["edited-migration"]
+
+
+def test_migration_that_is_a_symbolic_link_is_not_edited(repository: Project) -> None:
+    """Git stores the text "_shared.py", which is also valid Python."""
+    initial = repository.path("shop", "0001_initial")
+    initial.rename(initial.with_name("_shared.py"))
+    initial.symlink_to("_shared.py")
+    commit()
+
+    report = run("check_migrations", "--since", "main")
+
+    assert "no errors or warnings" in report
