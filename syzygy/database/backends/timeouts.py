@@ -28,6 +28,7 @@ from typing import Any, TypeVar
 from django.core.management import CommandError
 from django.db import DatabaseError, InternalError, OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.utils.encoding import force_str
 
 from syzygy.analysis.sql.locks import locks_shared_table, locks_table
 from syzygy.analysis.sql.text import parse, unquote
@@ -680,11 +681,9 @@ def _get_text(query: object, connection: BaseDatabaseWrapper) -> str:
 
     The drivers also accept bytes, and psycopg accepts objects from its ``sql`` module.
     """
-    if isinstance(query, bytes):
-        return query.decode(errors="replace")
     if hasattr(query, "as_string"):
         return str(query.as_string(connection.connection))
-    return str(query)
+    return force_str(query, errors="replace")
 
 
 def _describe_stop(migration: RunningMigration) -> str:

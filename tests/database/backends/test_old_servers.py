@@ -1,6 +1,6 @@
 """Syzygy doesn't use the features that some versions or settings of a server get wrong.
 
-These tests only change the version that Django reports.
+These tests only change the version that Django reports, or imitate the fault.
 """
 
 import uuid
@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 from django.db import connection, migrations
-from django.db.models import BigIntegerField, Index, IntegerField, UUIDField
+from django.db.models import BigIntegerField, Index, IntegerField, TextField, UUIDField
 from django.test.utils import CaptureQueriesContext
 
 from syzygy import Stage
+from syzygy.database.backends import get_backend
 from tests.support.books import Books
 from tests.support.commands import migrate, refusal, roll_out
 from tests.support.logins import connecting_with
@@ -149,3 +150,57 @@ def test_statement_logging_leaves_uuids_to_python(books: Books) -> None:
             migrate()
 
             assert column("token") != [None]
+
+
+@only_mysql
+@pytest.mark.parametrize("default", ["", "it's (a) \\ COMMENT 'b'"])
+def test_text_default_that_information_schema_hides_is_found(
+    books: Books, default: str
+) -> None:
+    """MySQL 8.0.19 shows NULL as the default of a text column."""
+
+    def hide_defaults(execute: Any, sql: str, *arguments: Any) -> Any:
+        if "column_default" in sql and "DEFAULT_GENERATED" in sql:
+            hidden = "if(data_type = 'longtext', NULL, column_default)"
+            sql = sql.replace("column_default", hidden)
+        return execute(sql, *arguments)
+
+    if is_mariadb():
+        pytest.skip("MariaDB doesn't have this fault.")
+    books.deploy()
+    note = TextField(default=default, db_comment="A (short) note")
+    books.add(migrations.AddField("Book", "note", note))
+
+    with connection.execute_wrapper(hide_defaults):
+        migrate("--pre-deploy")
+        found = get_backend(connection).catalog.read_column("shop_book", "note")
+        execute("INSERT INTO shop_book (title) VALUES ('Emma')")
+        migrate()
+
+    assert found is not None
+    assert column(f"note = {found.default}") == [1]
+    assert column("note") == [default]
+
+
+@only_mysql
+@pytest.mark.parametrize(
+    "operation",
+    [
+        migrations.AddField("Book", "size", IntegerField(default=1)),
+        migrations.AlterField("Book", "pages", IntegerField(null=True)),
+        migrations.AddIndex("Book", Index(fields=["pages"], name="by_pages")),
+    ],
+    ids=["add", "alter", "index"],
+)
+def test_binary_default_does_not_have_to_be_text(books: Books, operation: Any) -> None:
+    """MariaDB 10.11 puts the default's raw bytes in SHOW CREATE TABLE."""
+    books.deploy("'Emma', 474", pages=IntegerField())
+    execute("ALTER TABLE shop_book ADD flags varbinary(2) NOT NULL DEFAULT x'fffe'")
+    books.count_as_large()
+    books.add(operation)
+
+    plan = migrate("--pre-deploy", "--plan")
+    roll_out()
+
+    assert "can't be tested" not in plan
+    assert column("flags") == [b"\xff\xfe"]

@@ -20,7 +20,7 @@ from syzygy.database.backends.base import PROBE_TABLE, Backend
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.mysql import online, privileges, rebuilds, server
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
-from syzygy.database.backends.mysql.session import make_strict
+from syzygy.database.backends.mysql.session import make_strict, show_create_table
 from syzygy.database.backends.statements import Statement
 
 # The name of the empty copy that statements are tested on. It has to differ from
@@ -230,12 +230,7 @@ def _leave_binary_log(session: Backend) -> None:
 
 def _read_definition(backend: Backend, quoted_table: str) -> str:
     """Return a CREATE TABLE statement for an empty copy of a table, named ``COPY``."""
-    [row] = backend.query_rows(f"SHOW CREATE TABLE {quoted_table}")
-    definition = row[1]
-    # The driver may return the definition as bytes, since a binary column's default can
-    # contain bytes that aren't valid text.
-    if isinstance(definition, bytes):
-        definition = definition.decode(errors="replace")
+    definition = show_create_table(backend, quoted_table)
     definition, count = _CREATED_TABLE.subn(f"CREATE TABLE {COPY} (", definition)
     if not count:
         raise errors.CannotProbe("it isn't an ordinary table")

@@ -1,11 +1,12 @@
 """Change a session variable, such as ``sql_mode``, for the duration of a block."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.utils.encoding import force_str
 
 from syzygy.database.backends.base import Backend
 from syzygy.database.backends.mysql import server
@@ -48,6 +49,22 @@ def storing_strictly(connection: BaseDatabaseWrapper) -> Iterator[None]:
             yield
         finally:
             _lenient_mode.reset(token)
+
+
+def show_create_table(backend: Backend, quoted_table: str) -> str:
+    """Return a table's CREATE TABLE statement, without any bytes that aren't text.
+
+    A binary column's default may have such bytes. A replacement character could make
+    that default too long for its column.
+    """
+    connection = backend.connection
+    as_bytes: AbstractContextManager[object] = nullcontext()
+    if server.is_mariadb(connection):
+        # MariaDB labels them as text, which the driver would fail to decode.
+        as_bytes = changing(connection, "character_set_results", lambda _: "binary")
+    with as_bytes:
+        [row] = backend.query_rows(f"SHOW CREATE TABLE {quoted_table}")
+    return force_str(row[1], errors="ignore")
 
 
 def get_lenient_mode() -> str | None:
