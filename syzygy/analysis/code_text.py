@@ -5,7 +5,6 @@ running it. Names and strings are read from code objects, so no source is needed
 """
 
 import ast
-import linecache
 import re
 import sys
 import warnings
@@ -20,6 +19,8 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import Model, Q
 from django.db.models.base import ModelBase
 from django.db.models.expressions import Combinable
+
+from syzygy.analysis.migration_files import read_file
 
 # Don't mistake ORDER BY and GROUP BY for fields named "order" and "group".
 _CLAUSES = re.compile(r"\b(?:ORDER|GROUP)\s+BY\b", re.IGNORECASE)
@@ -177,8 +178,7 @@ class CodeReader:
 def read_nodes(function: FunctionType) -> list[ast.AST]:
     """Return a function's AST nodes, or an empty list if its source is unavailable."""
     code = function.__code__
-    linecache.checkcache(code.co_filename)
-    source = "".join(linecache.getlines(code.co_filename, function.__globals__))
+    source = read_file(code.co_filename, function.__globals__.get("__loader__"))
     definitions = _find_definitions(source).get((code.co_name, code.co_firstlineno), [])
     if len(definitions) > 1:  # Several lambdas are on the same line.
         definitions = [
@@ -201,7 +201,7 @@ def _has_code(definition: ast.AST, code: CodeType) -> bool:
 # router's allow_migrate() is inspected once per migration to see whether it uses the
 # "model" hint. The source text is the key, so entries can't go stale.
 @lru_cache(maxsize=16)
-def _find_definitions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
+def _find_definitions(source: bytes) -> dict[tuple[str, int], list[ast.AST]]:
     """Return a module's function definitions, keyed by name and first line number."""
     try:
         # These warnings were already shown when the module was imported.

@@ -1,17 +1,23 @@
 """Locate operations and ``syzygy: ignore`` comments in a migration's source."""
 
 import ast
-import linecache
+import io
 import re
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
+from pathlib import Path
+from zipimport import zipimporter
 
 from django.db.migrations import Migration
 
 from syzygy import conf
 
-_IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
+_IGNORE_COMMENT = re.compile(
+    r"#\s*syzygy\s*:?\s*ignore\b\s*(?:[\[(]([^\])]*)[\])])?", re.IGNORECASE
+)
+# Stands for the code of an ignore comment that doesn't have one.
+NO_CODE = ""
 
 
 @dataclass(frozen=True)
@@ -44,7 +50,7 @@ def read_place(migration: Migration, position: int | None) -> tuple[int, set[str
     can't be located.
     """
     lines = read_lines(migration.__module__)
-    tree = ast.parse("".join(lines))
+    tree = ast.parse(read_source(migration.__module__))
     other_spans = _find_operation_spans(tree, len(migration.operations))
     line = _find_class_line(tree)
     if position is not None and other_spans:
@@ -65,16 +71,40 @@ def find_ignored_codes(lines: Iterable[str]) -> set[str]:
     codes: set[str] = set()
     for line in lines:
         for code_list in _IGNORE_COMMENT.findall(line):
-            for code in code_list.split(","):
-                codes.add(code.strip())
+            words = re.findall(r"[\w-]+", code_list.lower().replace("_", "-"))
+            codes.update(words or [NO_CODE])
     return codes
 
 
 def read_lines(module_name: str) -> list[str]:
-    """Return an imported module's source lines, or ``[]`` if there's only bytecode."""
-    path = get_path(module_name)
-    linecache.checkcache(path)
-    return linecache.getlines(path)
+    """Return an imported module's source lines, or ``[]`` if there's only bytecode.
+
+    Bytes that aren't UTF-8 are escaped, so parse :func:`read_source` instead.
+    """
+    source = io.BytesIO(read_source(module_name))
+    return io.TextIOWrapper(source, "utf-8-sig", "backslashreplace").readlines()
+
+
+def read_source(module_name: str) -> bytes:
+    """Return an imported module's source, or ``b""`` if there's only bytecode."""
+    loader = getattr(sys.modules.get(module_name), "__loader__", None)
+    return read_file(get_path(module_name), loader)
+
+
+def read_file(path: str, loader: object) -> bytes:
+    """Return a source file that ``loader`` imported, or ``b""`` if it's unavailable.
+
+    ``linecache`` and ``inspect`` reject some files that Python imports, such as one
+    with a comment that isn't UTF-8. ``ast.parse()`` accepts their bytes.
+    """
+    if path.endswith(".pyc"):
+        return b""
+    try:
+        if isinstance(loader, zipimporter):
+            return loader.get_data(path)
+        return Path(path).read_bytes()
+    except OSError:
+        return b""
 
 
 def get_path(module_name: str) -> str:

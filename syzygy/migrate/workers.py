@@ -10,8 +10,6 @@ that hasn't installed the ``django-tasks`` package.
 """
 
 import inspect
-import sys
-from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
@@ -19,6 +17,7 @@ import django
 from django.core.management import CommandError
 from django.db import connections
 
+from syzygy.analysis.migration_files import read_lines
 from syzygy.database.backends import get_backend
 from syzygy.database.backends.timeouts import lock_timeouts
 from syzygy.database.rows.batches import KeyRange
@@ -77,16 +76,14 @@ def enqueue(job: Job, queue: str) -> int:
 
 def _get_source_digest(job: Job) -> str:
     """Return a hash of the source of the job's migration and backfill function."""
-    module = sys.modules[job.migration.__module__]
+    lines = read_lines(job.migration.__module__)
     function = job.operation.get_function()
-    digest = sha256()
-    for definition in (module, function):
-        # Leave out anything whose source is unavailable. That happens if the function
-        # is None or a builtin, or if only .pyc files are deployed.
-        with suppress(OSError, TypeError):
-            source = inspect.getsource(definition)
-            digest.update(source.encode())
-    return digest.hexdigest()[:16]
+    if function is not None:
+        function = inspect.unwrap(function)
+    if inspect.isfunction(function) or inspect.ismethod(function):
+        start = function.__code__.co_firstlineno - 1
+        lines += inspect.getblock(read_lines(function.__module__)[start:])
+    return sha256("".join(lines).encode()).hexdigest()[:16]
 
 
 # @task requires an existing queue. Any will do, because enqueue() overrides the queue.

@@ -3,8 +3,10 @@
 import html
 import json
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from syzygy.checks.base.findings import Finding, diagnose_findings
 from syzygy.checks.check_migrations.report import MigrationSummary, Report
@@ -14,6 +16,9 @@ from syzygy.checks.workarounds import diagnose_offers
 from syzygy.diagnostics import Diagnostic, Layout, Level, render
 from syzygy.diagnostics.layout import MAX_WIDTH, count_diagnostics, diagnostics_as_json
 from syzygy.utils.output import pluralize
+
+# Matches what Markdown would take for markup. An underscore inside a word isn't.
+_MARKUP = re.compile(r"[\\`*~$|\[\]]|\b_+|_+\b")
 
 
 def as_text(report: Report, layout: Layout) -> str:
@@ -69,14 +74,18 @@ def _get_notes(report: Report) -> list[Diagnostic]:
 def as_markdown(report: Report) -> str:
     """Return a table of the migrations, followed by the text report."""
     rows = [_format_table_row(summary) for summary in report.summaries]
+    text = as_text(report, Layout(MAX_WIDTH))  # Wrap lines, since a code block won't.
+    fence = "```"
+    while fence in text:
+        fence += "`"
     lines = [
         "| Migration | Stage | Operations | Locks |",
         "|-|-|-|-|",
         *rows,
         "",
-        "```text",
-        as_text(report, Layout(MAX_WIDTH)),  # Wrap lines, since a code block won't.
-        "```",
+        f"{fence}text",
+        text,
+        fence,
     ]
     return "\n".join(lines)
 
@@ -155,7 +164,11 @@ FORMATS: dict[str, Callable[[Report], str]] = {
 
 
 def _get_repository_path(finding: Finding) -> str:
-    """Return a finding's path relative to the CI job's checkout."""
+    """Return a finding's path relative to its repository, or else to the workspace."""
+    # Don't ask git, which a CI job's container may not have.
+    for folder in Path(finding.path).parents:
+        if (folder / ".git").exists():
+            return Path(finding.path).relative_to(folder).as_posix()
     root = os.environ.get("GITHUB_WORKSPACE") or os.environ.get("CI_PROJECT_DIR")
     path = os.path.relpath(finding.path, root or os.curdir)
     return path.replace(os.sep, "/")
@@ -163,8 +176,8 @@ def _get_repository_path(finding: Finding) -> str:
 
 def _escape_cell(text: str) -> str:
     text = html.escape(text, quote=False)
-    text = text.replace("|", "\\|")
-    return text.replace("\n", "<br>")
+    text = _MARKUP.sub(lambda match: "\\" + "\\".join(match[0]), text)
+    return "<br>".join(text.splitlines())
 
 
 # These two functions escape the same characters as GitHub's toolkit, @actions/core.
