@@ -48,7 +48,7 @@ def find_names(
         operation = info.operation
         fields = models[info.model].fields
         if isinstance(operation, FieldOperation):
-            changed = [fields.get(operation.name), operation.field]
+            changed = [fields.get(operation.name), getattr(operation, "field", None)]
         else:
             changed = [*fields.values()]
         yield get_table(info.model, models)
