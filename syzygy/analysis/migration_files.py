@@ -1,18 +1,24 @@
 """Locate operations and ``syzygy: ignore`` comments in a migration's source."""
 
 import ast
-import linecache
+import io
 import re
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
+from pathlib import Path
+from zipimport import zipimporter
 
 from django.db.migrations import Migration
 
 from syzygy import conf
 
-_IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
+_IGNORE_COMMENT = re.compile(
+    r"#\s*syzygy\s*:?\s*ignore\b\s*(?:[\[(]([^\])]*)[\])])?", re.IGNORECASE
+)
+# Stands for the code of an ignore comment that doesn't have one.
+NO_CODE = ""
 
 
 @dataclass(frozen=True)
@@ -44,7 +50,7 @@ def read_place(migration: Migration, position: int | None) -> tuple[int, set[str
     Use the line of the ``Migration`` class if ``position`` is ``None`` or the operation
     can't be located.
     """
-    source = "".join(read_lines(migration.__module__))
+    source = read_source(migration.__module__)
     places = _read_places(source, len(migration.operations))
     line, by_comments = places.get(position, places[None])
     by_settings = conf.get_ignored_codes(migration.app_label, migration.name)
@@ -53,9 +59,9 @@ def read_place(migration: Migration, position: int | None) -> tuple[int, set[str
 
 # Cached because a check may ask about each of a file's operations.
 @lru_cache(maxsize=16)
-def _read_places(source: str, count: int) -> dict[int | None, tuple[int, set[str]]]:
+def _read_places(source: bytes, count: int) -> dict[int | None, tuple[int, set[str]]]:
     """Map the operations' positions, and ``None``, to a line and its ignored codes."""
-    tree, lines = ast.parse(source), source.split("\n")
+    tree, lines = ast.parse(source), _split_lines(source)
     spans = _find_operation_spans(tree, count)
 
     def find_codes(numbers: Iterable[int]) -> set[str]:
@@ -66,7 +72,7 @@ def _read_places(source: str, count: int) -> dict[int | None, tuple[int, set[str
     shared = find_codes(numbers.difference(*(span.all_lines for span in spans)))
     class_line = _find_class_line(tree)
     return {
-        None: (class_line, shared | find_codes([class_line])),
+        None: (class_line, shared),
         **{
             position: (span.line, shared | find_codes(span.all_lines))
             for position, span in enumerate(spans)
@@ -79,16 +85,44 @@ def find_ignored_codes(lines: Iterable[str]) -> set[str]:
     codes: set[str] = set()
     for line in lines:
         for code_list in _IGNORE_COMMENT.findall(line):
-            for code in code_list.split(","):
-                codes.add(code.strip())
+            words = re.findall(r"[\w-]+", code_list.lower().replace("_", "-"))
+            codes.update(words or [NO_CODE])
     return codes
 
 
 def read_lines(module_name: str) -> list[str]:
-    """Return an imported module's source lines, or ``[]`` if there's only bytecode."""
-    path = get_path(module_name)
-    linecache.checkcache(path)
-    return linecache.getlines(path)
+    """Return an imported module's source lines, or ``[]`` if there's only bytecode.
+
+    Bytes that aren't UTF-8 are escaped, so parse :func:`read_source` instead.
+    """
+    return _split_lines(read_source(module_name))
+
+
+def _split_lines(source: bytes) -> list[str]:
+    stream = io.TextIOWrapper(io.BytesIO(source), "utf-8-sig", "backslashreplace")
+    return stream.readlines()
+
+
+def read_source(module_name: str) -> bytes:
+    """Return an imported module's source, or ``b""`` if there's only bytecode."""
+    loader = getattr(sys.modules.get(module_name), "__loader__", None)
+    return read_file(get_path(module_name), loader)
+
+
+def read_file(path: str, loader: object) -> bytes:
+    """Return a source file that ``loader`` imported, or ``b""`` if it's unavailable.
+
+    ``linecache`` and ``inspect`` reject some files that Python imports, such as one
+    with a comment that isn't UTF-8. ``ast.parse()`` accepts their bytes.
+    """
+    if path.endswith(".pyc"):
+        return b""
+    try:
+        if isinstance(loader, zipimporter):
+            return loader.get_data(path)
+        return Path(path).read_bytes()
+    except OSError:
+        return b""
 
 
 def get_path(module_name: str) -> str:
