@@ -11,7 +11,7 @@ stops, but running it from the new release would lose data written by the old on
 from django.db.migrations import Migration
 
 from syzygy.analysis.operation_info import analyze_migration
-from syzygy.exceptions import AmbiguousPlan
+from syzygy.exceptions import StageError
 from syzygy.stages.rules.verdicts import AMBIGUOUS, Trait, Verdict, unsafe
 
 DEPLOY_IN_TURN = (
@@ -36,7 +36,7 @@ def refuse_postponed_stop(migration: Migration) -> Verdict:
 
 def make_stop_error(
     stop: Migration, awaited: Migration, *, is_backward: bool
-) -> AmbiguousPlan:
+) -> StageError:
     """Return the error for a ``RequiredStop`` with a pending post-deploy dependency.
 
     ``stop`` is the migration that contains the ``RequiredStop``, and ``awaited`` is the
@@ -52,10 +52,10 @@ def make_stop_error(
             "If both migrations were applied in the same deployment, stop the new "
             "release and leave out --pre-deploy.",
         )
-        return AmbiguousPlan(stop, reason, fix)
+        return StageError(stop, reason, fix)
     reason = (
         f"{stop} is a required stop, so the previous release has to be fully deployed "
         f"first. It's waiting for the post-deploy migration {awaited}, which hasn't "
         "been applied."
     )
-    return AmbiguousPlan(stop, reason, DEPLOY_IN_TURN)
+    return StageError(stop, reason, DEPLOY_IN_TURN)

@@ -13,7 +13,7 @@ from django.db.migrations.state import ProjectState
 from syzygy import conf
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
-from syzygy.exceptions import AmbiguousStage, StageError
+from syzygy.exceptions import StageError
 from syzygy.stages.advice.required_stops import has_stop, make_stop_error
 from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
@@ -126,7 +126,7 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
     return Stage.POST_DEPLOY in stages
 
 
-def _make_error(squashed: Migration, original: Migration) -> AmbiguousStage:
+def _make_error(squashed: Migration, original: Migration) -> StageError:
     reason = (
         f"It would run before the rollout, but it replaces {original}, which runs "
         "after the rollout."
@@ -137,4 +137,4 @@ def _make_error(squashed: Migration, original: Migration) -> AmbiguousStage:
     )
     if conf.is_third_party(squashed.app_label):
         fix = "Give the squashed migration a stage in MIGRATION_STAGES_OVERRIDE."
-    return AmbiguousStage(squashed, reason, fix)
+    return StageError(squashed, reason, fix, "ambiguous-stage")

@@ -36,7 +36,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.questioner import MigrationQuestioner
 from django.test import override_settings
 
-from syzygy.exceptions import AmbiguousPlan, AmbiguousStage
+from syzygy.exceptions import StageError
 from syzygy.signals import post_step
 from tests.generative.simulator import plain_operations
 from tests.generative.simulator.databases import Database
@@ -251,7 +251,7 @@ def classify(error: BaseException) -> Status:
         return Status.CRASHED
     while isinstance(error, CommandError) and error.__cause__ is not None:
         error = error.__cause__
-    if isinstance(error, CommandError | AmbiguousPlan | AmbiguousStage):
+    if isinstance(error, CommandError | StageError):
         return Status.DECLINED
     if isinstance(error, DatabaseError):
         return _classify_database_error(error)

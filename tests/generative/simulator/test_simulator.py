@@ -15,7 +15,7 @@ from django.core.management import CommandError
 from django.db import IntegrityError, ProgrammingError
 from django.db.migrations import Migration
 
-from syzygy.exceptions import AmbiguousPlan
+from syzygy.exceptions import StageError
 from tests.generative.simulator.changes import (
     CHANGE_CLASSES,
     Change,
@@ -180,7 +180,7 @@ def test_history_survives_json() -> None:
     [
         (None, Status.DECLINED),
         (
-            AmbiguousPlan(Migration("0002_name", "shop"), "reason", "fix"),
+            StageError(Migration("0002_name", "shop"), "reason", "fix"),
             Status.DECLINED,
         ),
         (KeyError("name"), Status.CRASHED),
