@@ -87,6 +87,20 @@ def test_unfinished_deployment_in_a_forbidden_order_can_be_rolled_back(
     assert column("code") == [7]
 
 
+def test_rollback_of_a_finished_deployment_in_a_forbidden_order_drops_its_column(
+    books: Books,
+) -> None:
+    """In Django's order, the model is unmanaged at 0003, so ``size`` would stay."""
+    books.deploy("'Emma', 7", code=IntegerField(null=True))
+    add_field_ahead_of_unmanaging_its_model(books)
+    migrate()
+
+    roll_back_in_two_stages()
+
+    assert applied() == ["0001"]
+    assert books.column_names() == {"id", "title", "code"}
+
+
 @only_postgresql
 def test_finished_deployment_in_a_forbidden_order_goes_back_the_way_it_came(
     books: Books,

@@ -1,0 +1,1 @@
+"""Migration files in the form that django-syzygy wrote. Never change them."""
