@@ -37,6 +37,9 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query
 
+# One test expects this advice, so rewording it can't disable those that forbid it.
+KEEP_THE_DATA = "keep the data"
+
 FIND_INVALID_INDEXES = "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid"
 CANCEL_WAITING_BUILD = """
     SELECT pg_cancel_backend(pid) FROM pg_stat_progress_create_index
@@ -129,6 +132,7 @@ def test_rollback_works_once_a_partial_drop_is_reversed_by_hand(
 
     with refused_with("abandoned-drop") as caught:
         migrate("--rollback-to", old_release())
+    assert KEEP_THE_DATA in str(caught.value)
     assert "The drop itself hasn't run" in str(caught.value)
 
     # Restore the foreign key that the error lists.
@@ -169,7 +173,7 @@ def test_rollback_does_not_overlook_a_finished_drop(
     with refused_with("abandoned-drop") as caught:
         migrate("shop", "0001")
 
-    assert "keep the data" not in str(caught.value)  # The column is gone.
+    assert KEEP_THE_DATA not in str(caught.value)  # The column is gone.
 
 
 @only_mysql
@@ -263,7 +267,7 @@ def test_interrupted_conversion_is_completed_before_it_is_rolled_back(
     with refused_with("abandoned-drop") as caught:
         migrate("--pre-deploy", "--rollback-to", old_release())
     assert "repeat the interrupted command" in str(caught.value)
-    assert "keep the data" not in str(caught.value)  # The old column is stale.
+    assert KEEP_THE_DATA not in str(caught.value)  # The old column is stale.
 
     migrate()
     migrate("--pre-deploy", "--rollback-to", old_release())

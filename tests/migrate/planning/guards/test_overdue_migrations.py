@@ -10,9 +10,11 @@ from tests.support.books import Books
 from tests.support.commands import migrate, read_status, run
 from tests.support.sql import applied, column, execute
 
+# The note is built from the phrase that other tests expect to be absent.
+EARLIER_DEPLOYMENT = "earlier deployment"
 REMOVE_PAGES_IS_OVERDUE_NOTE = (
-    "note: An earlier deployment left shop.0002_remove_pages pending. Make sure your "
-    "pipeline runs the post-deploy stage after each rollout."
+    f"note: An {EARLIER_DEPLOYMENT} left shop.0002_remove_pages pending. Make sure "
+    "your pipeline runs the post-deploy stage after each rollout."
 )
 ADD_NULLABLE_TOTAL = migrations.AddField(
     "Book", "total", models.IntegerField(null=True)
@@ -30,7 +32,7 @@ def test_next_release_prints_one_line(books: Books, options: list[str]) -> None:
     output = migrate("--pre-deploy", *options)
 
     assert REMOVE_PAGES_IS_OVERDUE_NOTE in output.splitlines()
-    assert output.count("earlier deployment") == 1
+    assert output.count(EARLIER_DEPLOYMENT) == 1
     assert column("pages") == [474]
 
 
@@ -47,7 +49,7 @@ def test_post_deploy_stage_after_the_rollout_catches_up(books: Books) -> None:
     second_output = migrate()
 
     assert first_output.endswith('Roll out the new release, then run "migrate".\n')
-    assert "earlier deployment" not in second_output
+    assert EARLIER_DEPLOYMENT not in second_output
     assert books.column_names() == {"id", "title", "total"}
     assert column("total") == [None, None, 1]
 
@@ -89,7 +91,7 @@ def test_release_without_new_migrations_is_quiet(books: Books) -> None:
 
     migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
 
-    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy")
 
 
 def test_second_pod_and_older_releases_are_quiet(books: Books) -> None:
@@ -107,7 +109,7 @@ def test_second_pod_and_older_releases_are_quiet(books: Books) -> None:
     books.delete("0002_remove_pages")
     oldest_release = migrate("--pre-deploy")
 
-    assert "earlier deployment" not in second_pod + old_release + oldest_release
+    assert EARLIER_DEPLOYMENT not in second_pod + old_release + oldest_release
 
 
 def test_retry_after_a_failure_is_quiet(books: Books) -> None:
@@ -127,7 +129,7 @@ def test_retry_after_a_failure_is_quiet(books: Books) -> None:
     retry = migrate("--pre-deploy")
 
     assert REMOVE_PAGES_IS_OVERDUE_NOTE in failure
-    assert "earlier deployment" not in retry
+    assert EARLIER_DEPLOYMENT not in retry
 
 
 def test_failed_pre_deploy_stage_is_not_an_earlier_deployment(books: Books) -> None:
@@ -138,7 +140,7 @@ def test_failed_pre_deploy_stage_is_not_an_earlier_deployment(books: Books) -> N
     execute("CREATE TABLE shelf (id integer)")
     books.add(ADD_NULLABLE_TOTAL)
 
-    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy")
 
 
 def test_each_later_release_lists_everything_that_is_overdue(books: Books) -> None:
@@ -165,7 +167,7 @@ def test_finished_deployment_is_not_mentioned(books: Books) -> None:
     migrate()
     books.add(ADD_NULLABLE_TOTAL)
 
-    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy")
 
 
 def test_deployment_that_postponed_nothing_is_not_mentioned(books: Books) -> None:
@@ -174,7 +176,7 @@ def test_deployment_that_postponed_nothing_is_not_mentioned(books: Books) -> Non
     migrate("--pre-deploy")
     books.add(ADD_NULLABLE_TOTAL)
 
-    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy")
 
 
 def test_deleted_migration_is_not_mentioned(books: Books) -> None:
@@ -185,7 +187,7 @@ def test_deleted_migration_is_not_mentioned(books: Books) -> None:
     books.delete("0002_remove_pages")
     books.add(ADD_NULLABLE_TOTAL, name="total")
 
-    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy")
 
 
 def test_rollback_is_quiet_and_leaves_the_migration_overdue(books: Books) -> None:
@@ -200,7 +202,7 @@ def test_rollback_is_quiet_and_leaves_the_migration_overdue(books: Books) -> Non
     first_output = migrate("--pre-deploy", "--rollback-to", old_release)
     second_output = migrate("--rollback-to", old_release)
 
-    assert "earlier deployment" not in first_output + second_output
+    assert EARLIER_DEPLOYMENT not in first_output + second_output
     assert applied() == ["0001"]
     assert REMOVE_PAGES_IS_OVERDUE_NOTE in migrate("--pre-deploy")
 
@@ -214,7 +216,7 @@ def test_rolled_back_deployment_is_not_mentioned(books: Books) -> None:
     migrate("--rollback-to", old_release)
     books.add(ADD_NULLABLE_TOTAL)
 
-    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy")
 
 
 def test_each_database_has_its_own_deployments(books: Books) -> None:
@@ -226,7 +228,7 @@ def test_each_database_has_its_own_deployments(books: Books) -> None:
     migrate()  # Nobody runs the post-deploy stage on "other".
     books.add(ADD_NULLABLE_TOTAL)
 
-    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy")
     assert REMOVE_PAGES_IS_OVERDUE_NOTE in migrate(
         "--pre-deploy", "--database", "other"
     )
@@ -243,7 +245,7 @@ def test_squashing_an_overdue_migration_does_not_make_it_new(books: Books) -> No
         dependencies=[("shop", "0001_step")],
     )
 
-    assert "earlier deployment" not in migrate("--pre-deploy", "--plan")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy", "--plan")
 
 
 def test_squash_of_an_overdue_and_a_new_migration_is_noted_once(
@@ -262,7 +264,7 @@ def test_squash_of_an_overdue_and_a_new_migration_is_noted_once(
     )
 
     assert REMOVE_PAGES_IS_OVERDUE_NOTE in migrate("--pre-deploy")
-    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy")
 
 
 def test_lost_journal_does_not_stop_the_deployment(books: Books) -> None:
@@ -273,7 +275,7 @@ def test_lost_journal_does_not_stop_the_deployment(books: Books) -> None:
     execute("DROP TABLE syzygy_rollout")
     books.add(ADD_NULLABLE_TOTAL)
 
-    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert EARLIER_DEPLOYMENT not in migrate("--pre-deploy")
     assert applied() == ["0001", "0003"]
 
 
@@ -288,4 +290,4 @@ def test_unreadable_journal_is_reported_without_the_note(books: Books) -> None:
     output = run("migrate", "--pre-deploy", status=1)
 
     assert "format version 99" in output
-    assert "earlier deployment" not in output
+    assert EARLIER_DEPLOYMENT not in output
