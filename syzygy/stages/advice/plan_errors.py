@@ -3,22 +3,22 @@
 from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
 
-from syzygy.exceptions import AmbiguousPlan
+from syzygy.exceptions import StageError
 
 
-def lost_constraint_error(adding: Migration, removing: Migration) -> AmbiguousPlan:
+def lost_constraint_error(adding: Migration, removing: Migration) -> StageError:
     """Return the error for a unique constraint that a later operation may drop."""
     reason = (
         f"{adding} adds a unique constraint before the rollout. After the rollout, "
         f"{removing} removes db_index from the same column, and Django may drop the "
         "constraint along with the index."
     )
-    return AmbiguousPlan(adding, reason, f"Deploy {removing} in an earlier release.")
+    return StageError(adding, reason, f"Deploy {removing} in an earlier release.")
 
 
 def lifted_restriction_error(
     earlier: Migration, restricting: Operation, later: Migration, lifting: Operation
-) -> AmbiguousPlan:
+) -> StageError:
     """Return the error for a restriction that the same deployment lifts again."""
     reason = (
         f"{later} ({lifting.describe()}) lifts a restriction that {earlier} "
@@ -31,4 +31,4 @@ def lifted_restriction_error(
         "with any migrations that depend on them, and rerun makemigrations. Save any "
         "handwritten code first.",
     )
-    return AmbiguousPlan(later, reason, fix)
+    return StageError(later, reason, fix)
