@@ -8,12 +8,14 @@ from functools import partial
 from typing import Any
 
 import pytest
-from django.db import migrations, models
+from django.db import connections, migrations, models
+from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy.operations import Backfill, for_each_batch
 from tests.support.books import Books
 from tests.support.commands import migrate
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.sql import column, execute
 
@@ -66,6 +68,10 @@ def follow_key(book: Any) -> Any:
 
 def query_shelf(book: Any) -> Any:
     return get_shelves(book).get().name
+
+
+def query_default_shelf(book: Any) -> Any:
+    return get_shelves(book).using("default").get().name
 
 
 def follow_key_of_unsaved_book(book: Any) -> Any:
@@ -288,3 +294,107 @@ def test_routers_error_is_raised_if_the_database_would_be_a_guess(
         migrate()
 
     assert column("note", "other") == [None, None]
+
+
+# Models that a router keeps read-only.
+
+
+@pytest.mark.parametrize("read", [follow_key, query_shelf])
+def test_read_only_model_is_not_read_from_a_replica(
+    books: Books, settings: Any, read: Any
+) -> None:
+    writes = {"book": "default", "shelf": Exception("Shelves are read-only.")}
+    settings.DATABASE_ROUTERS = [Router(everything("replica"), writes)]
+    books.add(Backfill("Book", "note", from_row=read), atomic=False)
+
+    migrate()
+
+    assert column("note") == ["default", "default"]
+
+
+@pytest.mark.parametrize("reads", [{}, everything("replica")], ids=["none", "replica"])
+@pytest.mark.parametrize("model_name", ["book", "shelf"])
+def test_read_only_model_follows_the_migrated_database(
+    books: Books, settings: Any, model_name: str, reads: Any
+) -> None:
+    settings.DATABASE_ROUTERS = [Router(reads, {model_name: Exception("Read-only.")})]
+    books.add(migrations.RunPython(loop_over_migrated_database), atomic=False)
+
+    migrate("--database", "other")
+
+    assert column("note", "other") == ["other other", "other other"]
+
+
+def test_read_only_model_is_read_from_the_primary_of_a_mirror(
+    books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_only = Exception("Shelves are read-only.")
+    settings.DATABASE_ROUTERS = [Router({"shelf": "other"}, {"shelf": read_only})]
+    monkeypatch.setitem(connections.settings["other"]["TEST"], "MIRROR", "default")
+    books.add(migrations.RunPython(loop_over_migrated_database), atomic=False)
+
+    migrate()
+
+    assert column("note") == ["default default", "default default"]
+
+
+def test_read_only_model_that_may_be_on_a_second_replica_is_refused(
+    books: Books, settings: Any
+) -> None:
+    """A router that picks a replica at random can answer like this."""
+    reads = {"book": "replica", "shelf": "other"}
+    settings.DATABASE_ROUTERS = [Router(reads, {"shelf": Exception("Read-only.")})]
+    books.add(Backfill("Book", "note", from_row=query_shelf), atomic=False)
+
+    with refused_with("unknown-primary"):
+        migrate()
+    assert column("note") == [None, None]
+
+    books.correct(Backfill("Book", "note", from_row=query_default_shelf), atomic=False)
+    migrate()
+    assert column("note") == ["default", "default"]
+
+
+def test_batch_of_a_read_only_model_leaves_other_models_in_their_database(
+    books: Books, settings: Any
+) -> None:
+    writes = {"book": Exception("Books are read-only."), "shelf": "other"}
+    settings.DATABASE_ROUTERS = [Router({"shelf": "replica"}, writes)]
+    books.add(migrations.RunPython(loop_over_migrated_database), atomic=False)
+
+    migrate()
+
+    assert column("note") == ["other other", "other other"]
+
+
+def test_model_that_is_not_migrated_here_is_not_read_from_a_replica(
+    books: Books, settings: Any
+) -> None:
+    shelves = Router({"shelf": "replica"}, {"shelf": "other"})
+    settings.DATABASE_ROUTERS = [shelves, ShelvesOnlyInOther()]
+    books.add(migrations.RunPython(loop_over_migrated_database), atomic=False)
+
+    migrate()
+
+    assert column("note") == ["other other", "other other"]
+
+
+# Django's own executor.
+
+
+def test_loop_reads_the_database_of_djangos_executor(books: Books) -> None:
+    books.add(migrations.RunPython(loop_over_migrated_database), atomic=False)
+
+    MigrationExecutor(connections["other"]).migrate([("shop", "0003_step")])
+
+    assert column("note", "other") == ["other other", "other other"]
+
+
+def test_loop_over_another_database_than_the_executors_only_affects_its_own_rows(
+    books: Books,
+) -> None:
+    books.add(migrations.RunPython(loop_over_other), atomic=False)
+
+    MigrationExecutor(connections["default"]).migrate([("shop", "0003_step")])
+
+    assert column("note", "other") == ["other default", "other default"]
