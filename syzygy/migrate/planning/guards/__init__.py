@@ -3,6 +3,7 @@
 Start with ``errors.py`` and ``warnings.py``. Each of the other modules detects one
 kind of problem:
 
+- ``changed_conversions.py``: a ``ConvertFields`` doesn't match its sync triggers.
 - ``empty_backfills.py``: a ``Backfill`` can't match any rows.
 - ``invalid_indexes.py``: a migration's failed concurrent build left an invalid index.
 - ``newer_release.py``: the code was rolled back, but the database wasn't.
