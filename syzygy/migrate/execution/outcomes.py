@@ -111,6 +111,4 @@ def _runs_python(run: MigrationRun) -> bool:
         provenance.runs_project_code(nested.operation, is_backward=run.is_backward)
         for info in analyze(run.migration.operations, run.migration.app_label)
         for nested in info.running_operations
-        # Django adds one of these after each RenameModel, and it's safe to repeat.
-        if not nested.is_instance("RenameContentType")
     )

@@ -28,7 +28,7 @@ from syzygy.migrate.steps.database import Database
 from syzygy.operations import Backfill
 from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
-from syzygy.utils.provenance import has_own_apply
+from syzygy.utils.provenance import has_own_apply, renames_content_type
 
 
 @dataclass
@@ -149,6 +149,8 @@ class Collector:
         *,
         is_backward: bool,
     ) -> None:
+        if renames_content_type(operation):
+            return
         state = states.get_state_before(operation) or from_state
         if isinstance(operation, RunPython):
             self._note_python(operation, app_label, state, is_backward=is_backward)
