@@ -17,7 +17,7 @@ from tests.support.diagnostics import find_codes
 from tests.support.marks import only_mysql, only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sql import applied, column, execute
+from tests.support.sql import applied, column, execute, query
 
 ADD_PAGES = AddField("Book", "pages", IntegerField(null=True))
 REMOVE_PAGES = RemoveField("Book", "pages")
@@ -517,3 +517,52 @@ def test_new_column_may_be_swapped_for_a_copy_after_the_rollout(
     migrate()
 
     assert column("pages") == [474]
+
+
+# Views, which have no rows to lose.
+
+
+def add_report(books: Books, sql: str) -> None:
+    """Create ``shop_report`` with SQL, for a model that isn't marked as unmanaged."""
+    books.deploy()
+    books.insert(title="Emma")
+    report = CreateModel("Report", [("id", IntegerField(primary_key=True))])
+    books.add(RunSQL(sql, state_operations=[report]), stage=Stage.PRE_DEPLOY)
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        ["DROP VIEW shop_report", "CREATE VIEW shop_report AS SELECT 2 AS id"],
+        [
+            "drop view if exists shop_report",
+            "create view shop_report as select 2 as id",
+            "create table shop_log (id integer)",
+        ],
+    ],
+    ids=["alone", "beside-a-table"],
+)
+def test_new_view_may_be_recreated(books: Books, sql: list[str]) -> None:
+    add_report(books, "CREATE VIEW shop_report AS SELECT 1 AS id")
+    books.add(RunSQL(sql), stage=Stage.POST_DEPLOY)
+
+    try:
+        roll_out()
+        assert query("SELECT id FROM shop_report") == [(2,)]
+    finally:
+        execute("DROP VIEW IF EXISTS shop_report")
+
+
+@pytest.mark.parametrize(
+    "creation",
+    [
+        "CREATE VIEW shop_report AS SELECT id FROM shop_book",
+        "CREATE TABLE shop_report AS SELECT id AS view FROM shop_book",
+    ],
+    ids=["view", "table"],
+)
+def test_replacing_a_new_table_is_refused(books: Books, creation: str) -> None:
+    add_report(books, "CREATE TABLE shop_report (id integer PRIMARY KEY)")
+    books.add(RunSQL(["DROP TABLE shop_report", creation]), stage=Stage.POST_DEPLOY)
+
+    assert "drops shop_report after the rollout" in read_refusal()
