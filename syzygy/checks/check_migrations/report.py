@@ -26,7 +26,7 @@ class Report:
     # The edits, such as ignore comments, that would let the migrations pass despite
     # their errors.
     workarounds: list[Workaround] = field(default_factory=list)
-    # Notes suggesting a stage to declare, where that would resolve several errors.
+    # Notes suggesting a stage to declare, or downtime, to resolve several errors.
     stage_offers: list[Diagnostic] = field(default_factory=list)
     # The old release's tables that a new foreign key points to.
     referenced_tables: set[str] = field(default_factory=set)
