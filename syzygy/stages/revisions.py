@@ -6,7 +6,7 @@ post-deploy replacement. ``classifier.py`` makes these revisions before it choos
 migration's stage.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from django.db.migrations import DeleteModel
 
@@ -15,6 +15,7 @@ from syzygy.analysis.states import ModelKey
 from syzygy.constants import Stage
 from syzygy.stages.judged_operations import JudgedOperation
 from syzygy.stages.ordering.replaced_constraints import Replacement
+from syzygy.stages.recipes import REPLACE_BY_RECIPE
 from syzygy.stages.releases.new_release import NewRelease
 from syzygy.stages.rules.verdicts import (
     ADD_FIELD,
@@ -64,6 +65,35 @@ def revise_for_conversion(judged: JudgedOperation) -> JudgedOperation:
     if Trait.NEEDS_DISTINCT_VALUES in judged.verdict.traits:
         return judged._replace(verdict=ADD_FIELD)
     return judged
+
+
+def find_fields_set_aside(infos: Iterable[OperationInfo]) -> set[FieldOrModel]:
+    """Return the fields that are renamed, and then dropped after a data migration."""
+    old_names: dict[FieldOrModel, FieldOrModel] = {}
+    copied: dict[FieldOrModel, FieldOrModel] = {}
+    fields = set()
+    for info in infos:
+        if info.renamed and info.renamed.old.name:
+            old_names[info.renamed.new] = info.renamed.old
+        elif old_names and info.is_about_rows:
+            copied |= old_names
+        elif info.dropped in copied:
+            fields.add(copied[info.dropped])
+    return fields
+
+
+def revise_for_set_aside(
+    judged: JudgedOperation, fields: Container[FieldOrModel]
+) -> JudgedOperation:
+    """Advise a recipe for renaming one of ``fields``, or for reusing its name.
+
+    The usual advice is about the temporary name, which isn't in ``models.py``.
+    """
+    info = judged.info
+    field = info.renamed.old if info.renamed else info.added
+    if judged.verdict.safe or field not in fields:
+        return judged
+    return judged._replace(verdict=judged.verdict._replace(advice=REPLACE_BY_RECIPE))
 
 
 def revise_for_constraints(

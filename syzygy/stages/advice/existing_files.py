@@ -7,6 +7,7 @@ from django.db.migrations import Migration
 from syzygy import conf
 from syzygy.diagnostics import Paragraph, Prose
 from syzygy.diagnostics.parts import get_paragraphs, introduce
+from syzygy.stages.recipes import REPLACE_BY_RECIPE
 from syzygy.stages.rules.verdicts import Trait, Verdict
 
 # Errors with these codes only matter if the field or model is already deployed. Each
@@ -51,6 +52,8 @@ def advise_on_file(
     app_label = migration.app_label
     if conf.is_third_party(app_label):
         return verdict.advice
+    if verdict.advice == REPLACE_BY_RECIPE:
+        return with_installed_case(verdict.advice, app_label, options)
     if Trait.NAME_TAKEN in verdict.traits:
         # The operation reuses the name of something that was removed, possibly in an
         # earlier file. Normally, the verdict's advice becomes one step in a list such
