@@ -17,7 +17,12 @@ from django.db.models import Field
 from django.db.models.options import normalize_together
 
 from syzygy.analysis.column_types import can_store
-from syzygy.analysis.fields import find_field, get_options, has_constraint
+from syzygy.analysis.fields import (
+    find_field,
+    get_options,
+    has_constraint,
+    has_db_default,
+)
 from syzygy.analysis.lineage import Lineage, TrackedItem
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
@@ -45,7 +50,8 @@ def find_restrictions(old: Field, new: Field) -> set[Restriction]:
         restrictions.add(Restriction.UNIQUE)
     if has_constraint(new) and not has_constraint(old):
         restrictions.add(Restriction.FOREIGN_KEY)
-    if old.has_db_default() and not new.has_db_default():
+    loses_default = has_db_default(old) and not has_db_default(new)
+    if loses_default and old.db_default != new.db_default:
         restrictions.add(Restriction.NO_DEFAULT)
     if not new.is_relation and not can_store(new, old):
         restrictions.add(Restriction.SMALLER_TYPE)

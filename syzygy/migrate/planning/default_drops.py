@@ -14,6 +14,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import Field
 
 from syzygy.analysis.columns import ColumnOrTable, describe_names
+from syzygy.analysis.fields import has_db_default
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.states import ModelKey, get_model
 from syzygy.database.backends import timeouts
@@ -55,7 +56,7 @@ def drop_defaults(
 def _only_loses_default(
     schema: TransitionalSchema, key: ElementKey, restored: object
 ) -> bool:
-    if not isinstance(restored, Field) or restored.has_db_default():
+    if not isinstance(restored, Field) or has_db_default(restored):
         return False
     differs = any(schema.compare({key: restored}))
     return differs and schema.has_only_temporary_default(key)

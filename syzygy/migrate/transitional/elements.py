@@ -13,7 +13,7 @@ from django.db.models import BaseConstraint, Field, Model, TextField
 from syzygy.analysis.column_types import can_store
 from syzygy.analysis.constraints import Constraint, find_constraints
 from syzygy.analysis.field_copies import with_options, with_type
-from syzygy.analysis.fields import has_constraint, has_db_index
+from syzygy.analysis.fields import has_constraint, has_db_default, has_db_index
 from syzygy.analysis.restrictions import UniqueSets, get_unique_sets
 from syzygy.analysis.states import ModelKey
 from syzygy.database.rows.defaults import get_purpose
@@ -158,7 +158,7 @@ def combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
     in the database. The existing changes are the differences between the last two.
     """
     field = keep_temporary_changes(declared, actual, needed)
-    has_temporary_default = actual.has_db_default() and not declared.has_db_default()
+    has_temporary_default = has_db_default(actual) and not has_db_default(declared)
     needs_own_default = field.has_db_default() and get_purpose(field)
     if has_temporary_default and not needs_own_default:
         return with_options(field, db_default=actual.db_default)
