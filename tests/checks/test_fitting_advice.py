@@ -11,7 +11,7 @@ from tests.support.commands import refusal, roll_out, run
 from tests.support.fields import char, money
 
 
-class MoneyField(models.DecimalField):  # type: ignore[type-arg]
+class MoneyField(models.DecimalField):
     """Like django-money's field, this unwraps an amount before it's saved."""
 
     def get_db_prep_save(self, value: Any, connection: Any) -> Any:

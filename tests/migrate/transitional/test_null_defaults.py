@@ -8,8 +8,8 @@ from django.db.models import IntegerField, Value
 
 from tests.settings import VENDOR
 from tests.support.books import Books
-from tests.support.commands import migrate, refusal, roll_out
-from tests.support.diagnostics import refused_with
+from tests.support.commands import migrate, refusal, roll_out, run
+from tests.support.diagnostics import find_codes
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import column, execute
@@ -71,8 +71,9 @@ def test_added_field_without_another_default_is_refused(books: Books) -> None:
     books.deploy()
     books.add(migrations.AddField("Book", "pages", IntegerField(db_default=None)))
 
-    with refused_with("null-default"):
-        migrate("--pre-deploy")
+    for output in (refusal(), run("check_migrations", status=1)):
+        assert find_codes(output, "error") == ["nulls-not-filled"]
+    assert "no issues" in run("check", "--tag", "syzygy")
 
     books.correct(migrations.AddField("Book", "pages", IntegerField(null=True)))
     migrate("--pre-deploy")

@@ -542,7 +542,7 @@ def add_report(books: Books, sql: str) -> None:
     ],
     ids=["alone", "beside-a-table"],
 )
-def test_new_view_may_be_recreated(books: Books, sql: list[str]) -> None:
+def test_new_view_may_be_recreated(books: Books, sql: Any) -> None:
     add_report(books, "CREATE VIEW shop_report AS SELECT 1 AS id")
     books.add(RunSQL(sql), stage=Stage.POST_DEPLOY)
 
