@@ -1,4 +1,4 @@
-"""The repairs that 2.2.0's release notes recommend work as written."""
+"""The repairs that ``docs/upgrading.rst`` recommends work as written."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "without_aut
 
 
 def find_missing_dependencies() -> list[str]:
-    """Run the release notes' script in ``manage.py shell``, and return its lines."""
-    blocks = render(ROOT / "docs" / "release-2-2-0.rst").findall(nodes.literal_block)
+    """Run the page's script in ``manage.py shell``, and return its lines."""
+    blocks = render(ROOT / "docs" / "upgrading.rst").findall(nodes.literal_block)
     [script] = [block.astext() for block in blocks if "find_missing" in block.astext()]
     with redirect_stdout(StringIO()) as output:
         run("shell", "--no-imports", "--command", script)

@@ -1,5 +1,5 @@
 """Each kind of file that ``check`` accepted in 2.1.0 has the way out that
-``docs/release-2-2-0.rst`` describes.
+``docs/upgrading.rst`` describes.
 """
 
 from __future__ import annotations

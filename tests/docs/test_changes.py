@@ -6,9 +6,14 @@ and 2 and products 1 (a lamp) and 2 (a chair).
 
 from __future__ import annotations
 
+import json
+import re
+import shlex
 import subprocess
 import sys
+from ast import literal_eval
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from textwrap import dedent, indent
 
@@ -31,10 +36,11 @@ PAGE = "".join(
     (ROOT / "docs" / name).read_text()
     for name in ("changes.rst", "data-migrations.rst")
 )
+LATER_RELEASE = "In a later release, drop the column"
 
 
-def read_page(start: str, end: str = "python manage.py migrate --pre-deploy") -> str:
-    """Return the text between two phrases, by default up to the next deployment."""
+def read_page(start: str, end: str = ".. A fresh shop.") -> str:
+    """Return the text between two phrases, by default up to the end of the recipe."""
     position = PAGE.index(start)
     return PAGE[position : PAGE.index(end, position)] + "\n"
 
@@ -99,7 +105,7 @@ def test_old_release_deletes_rows_that_new_fields_refer_to(releases: Releases) -
     The shop starts with customers 1 and 2 and products 1 and 2.
     """
     old, new = releases.old, releases.new
-    recipe = read_page(".. _new-foreign-key:", ".. A fresh shop.")
+    recipe = read_page(".. _new-foreign-key:")
     blocks = list(find_blocks(recipe))
     queries = [text for language, _, text in blocks if language == "sql"]
     [(path, cleanup)] = [(path, text) for _, path, text in blocks if "RunSQL" in text]
@@ -142,7 +148,7 @@ def test_old_release_deletes_rows_that_new_fields_refer_to(releases: Releases) -
 def test_database_cascades_for_the_old_release(releases: Releases) -> None:
     """The recipe adds ``Review``, with a DB_CASCADE foreign key to the customer."""
     old, new = releases.old, releases.new
-    recipe = read_page("With Django 6.1, the database", ".. A fresh shop.")
+    recipe = read_page("With Django 6.1, the database")
     follow_story(new, recipe)
     succeed(new, "makemigrations")
     succeed(new, "migrate --pre-deploy")
@@ -206,7 +212,7 @@ def test_example_test_catches_mistakes_in_the_derive_recipe(
             cents = models.IntegerField(null=True)
     """)
     model += indent(read_release("Derive").methods, "    ")
-    backfill = read_page("How to read the examples\n", "The other examples")
+    backfill = read_page("How to read the examples\n", "``RunPython`` runs once")
     new.write("shop/models.py", model.replace(*edit))
     succeed(new, "makemigrations")
     follow_story(new, backfill.replace(*edit))
@@ -237,6 +243,7 @@ def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
     output, _ = new.run("python manage.py makemigrations --noinput")
     assert "Rename a model with a many-to-many relation" in output
 
+    new.write("shop/models.py", models)
     releases.follow_and_pre_deploy(read_page(recipe))
     evaluate(old, "Customer.objects.get(pk=2).favorites.add(1)")
     evaluate(new, "Client.objects.get(pk=2).favorites.add(2)")
@@ -324,6 +331,167 @@ def test_moved_class_that_keeps_its_app_label_keeps_its_generic_relations(
     assert evaluate(new, "[tag.target.pk for tag in Tag.objects.all()]") == "[1, 2, 2]"
 
 
+def write_release(release: Shop, heading: str, block: int = 0) -> dict[str, str]:
+    """Add the migrations of a block in ``data-migrations.rst`` to a release.
+
+    Return the code that the block adds to each model, by the model's name.
+    """
+    _, _, code = list(find_blocks(PAGE[PAGE.index(f"\n{heading}\n") :]))[block]
+    _, *parts = re.split(r"^# (\w+)\n", code, flags=re.MULTILINE)
+    additions = {}
+    for name, text in zip(parts[::2], parts[1::2], strict=True):
+        if name == "Migration":
+            add_migration(release, text)
+        else:
+            additions[name] = indent(text, "    ")
+    return additions
+
+
+def add_migration(release: Shop, body: str) -> None:
+    last = max(release.folder.glob("shop/migrations/0*.py")).stem
+    path = f"shop/migrations/{int(last[:4]) + 1:04}_step.py"
+    release.write(path, f'dependencies = [("shop", "{last}")]\n{body}')
+
+
+def pre_deploy_without_warnings(release: Shop) -> None:
+    succeed(release, "makemigrations --check")
+    assert "no errors or warnings" in succeed(release, "check_migrations")
+    succeed(release, "migrate --pre-deploy")
+
+
+def test_only_the_old_releases_rows_are_discarded(releases: Releases) -> None:
+    """``Login.token`` replaces ``code``, while both releases create logins."""
+    old, new = releases.old, releases.new
+    model = "class Login(models.Model):\n    {} = models.CharField(max_length=32)"
+    for release in (old, new):
+        release.write("shop/models.py", model.format("code"))
+        succeed(release, "makemigrations")
+    succeed(old, "migrate")
+    evaluate(old, "Login.objects.create(code='before')")
+    new.write("shop/models.py", model.format("token"))
+    write_release(new, "Discard a table's rows")
+
+    pre_deploy_without_warnings(new)
+    evaluate(new, "Login.objects.create(token='first')")
+    evaluate(old, "Login.objects.create(code='during')")
+    evaluate(old, "[login.save() for login in Login.objects.all()]")
+    evaluate(new, "Login.objects.create(token='second')")
+    codes = "[login.code for login in Login.objects.order_by('pk')]"
+    assert evaluate(old, codes) == "['before', '', 'during', '']"
+    succeed(new, "migrate")
+
+    assert evaluate(new, codes.replace("code", "token")) == "['first', 'second']"
+
+
+GENERIC_MODELS = """
+from django.contrib.contenttypes.fields import GenericForeignKey, GenericRelation
+from django.db import models
+
+class Customer(models.Model):
+    name = models.CharField(max_length=100)
+    phone = models.CharField(max_length=20)
+
+class Product(models.Model):
+    name = models.CharField(max_length=100)
+    price = models.IntegerField()
+{Product}
+class Order(models.Model):
+    customer = models.ForeignKey(Customer, models.CASCADE)
+    quantity = models.IntegerField(default=1)
+    item_type = models.ForeignKey("contenttypes.ContentType", models.PROTECT, null=True)
+    item_id = models.BigIntegerField(null=True)
+    {key}
+{Order}
+"""
+
+
+@dataclass
+class OrderWriter:
+    """Write orders with each release, and record the product that each should have."""
+
+    products: dict[int, int]
+
+    def take_turn(self, release: Shop, field: str) -> None:
+        """Switch the existing orders to the other product, and create an order.
+
+        Odd orders are saved whole, and even ones with ``update_fields``. A third
+        product is created with an order and then deleted, which has to cascade.
+        """
+        columns = ["item_type", "item_id"] if field == "item" else [field]
+        script = dedent(f"""
+            for pk, product in {self.products}.items():
+                order = Order.objects.get(pk=pk)
+                order.{field} = Product.objects.get(pk=3 - product)
+                order.save(update_fields=None if pk % 2 else {columns})
+            product = Product.objects.create(price=1)
+            Order.objects.create(customer_id=1, {field}=product)
+            product.delete()
+            product = Product.objects.get(pk=1)
+            print(Order.objects.create(customer_id=1, {field}=product).pk)
+        """)
+        output = succeed(release, f"shell --command {shlex.quote(script)}")
+        self.products = {pk: 3 - product for pk, product in self.products.items()}
+        self.products[int(output.splitlines()[-1])] = 1
+
+    def check(self, release: Shop, field: str) -> None:
+        found = f"{{order.pk: order.{field}.pk for order in Order.objects.all()}}"
+        assert literal_eval(evaluate(release, found)) == self.products
+
+
+def test_move_to_a_generic_relation_keeps_every_write(
+    releases: Releases, tmp_path: Path, processes: ForkServer
+) -> None:
+    """Each of the three releases is rolled out while the one before it still writes.
+
+    Then they're rolled back, one at a time.
+    """
+    heading = "Move to a generic relation"
+    original = releases.old
+    original.write(
+        "config/settings.py", 'INSTALLED_APPS += ["django.contrib.contenttypes"]'
+    )
+    succeed(original, "migrate")
+    evaluate(original, "Order.objects.all().delete()")
+
+    first = Shop(original.folder, tmp_path / "first", processes)
+    code = write_release(first, heading)
+    key = "product = models.ForeignKey(Product, models.CASCADE)"
+    first.write("shop/models.py", GENERIC_MODELS.format(key=key, Product="", **code))
+    item, _, _ = code["Order"].partition("\n")
+
+    second = Shop(first.folder, tmp_path / "second", processes)
+    code = write_release(second, heading, block=1)
+    key = f"{key.replace('CASCADE', 'SET_NULL, null=True')}\n{item}"
+    second.write("shop/models.py", GENERIC_MODELS.format(key=key, **code))
+
+    third = Shop(second.folder, tmp_path / "third", processes)
+    for body in read_release("Move in three releases", 1).files:
+        add_migration(third, body.replace('"product", "price"', '"order", "product"'))
+    code["Order"] = item
+    third.write("shop/models.py", GENERIC_MODELS.format(key="", **code))
+
+    orders = OrderWriter({})
+    fields = [(original, "product"), (first, "product"), (second, "item")]
+    rollouts = list(pairwise([*fields, (third, "item")]))
+    for old, new in rollouts:
+        orders.take_turn(*old)
+        pre_deploy_without_warnings(new[0])
+        for writer, reader in ((new, old), (old, new)):
+            orders.take_turn(*writer)
+            orders.check(*reader)
+        succeed(new[0], "migrate")
+        orders.check(new[0], "item")
+
+    for old, new in reversed(rollouts):
+        status = json.loads(succeed(old[0], "migrate --status --format json"))
+        rollback = f"migrate --rollback-to {status['release']['name']}"
+        orders.take_turn(*new)
+        succeed(new[0], f"{rollback} --pre-deploy")
+        orders.check(*old)
+        succeed(new[0], rollback)
+    orders.check(original, "product")
+
+
 def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
     """The recipe removes ``phone`` from the state only, so its two values survive."""
     old, new = releases.old, releases.new
@@ -336,7 +504,7 @@ def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
     succeed(old, "migrate")
 
     # That deployment used the number 0002, so renumber the recipe's migrations.
-    recipe = read_page(".. _keeping-data:")
+    recipe = read_page(".. _keeping-data:", LATER_RELEASE)
     recipe = recipe.replace("0003_", "0004_").replace("0002_", "0003_")
     releases.follow_and_pre_deploy(
         recipe.replace('db_default=""', "unique=True, null=True")
@@ -350,8 +518,8 @@ def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
 
 def test_kept_column_is_not_dropped_in_the_same_deployment(releases: Releases) -> None:
     """The recipe's two releases are deployed at once, despite the required stop."""
-    follow_story(releases.new, read_page(".. _keeping-data:"))
-    follow_story(releases.new, read_page("In a later release, drop the column"))
+    follow_story(releases.new, read_page(".. _keeping-data:", LATER_RELEASE))
+    follow_story(releases.new, read_page(LATER_RELEASE, "\nData migrations\n="))
 
     output, code = releases.new.run("python manage.py migrate --pre-deploy")
 

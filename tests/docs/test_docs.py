@@ -6,6 +6,7 @@ starts is called a story. Its code blocks are handled as follows:
 
 - A Python block is written to the file named in the comment on its first line. If it's
   only part of a file, its classes replace those of the same name.
+- A ``diff`` block is applied to the file that it names.
 - In a ``console`` block, the lines that start with ``$`` are run. Their output must
   match the rest of the block, where ``...`` stands for any text.
 - In other blocks, such as YAML, any ``manage.py`` commands are run, and
@@ -38,12 +39,59 @@ PAGES = [
 ]
 # The commands on these pages need servers, so other tests run them.
 WITH_SERVERS = {"clusters", "mysql"}
+DEPLOYMENT = """
+.. code-block:: sh
+
+   python manage.py makemigrations --check
+   python manage.py migrate --pre-deploy
+   python manage.py migrate
+
+"""
+# The old migrations of the project in adopting.rst, which the page doesn't show.
+HISTORY = """
+.. code-block:: python
+
+   # shop/migrations/0002_rename_name_product_title.py
+   dependencies = [("shop", "0001_initial")]
+   operations = [migrations.RenameField("product", "name", "title")]
+
+.. code-block:: python
+
+   # shop/migrations/0003_alter_order_options.py
+   dependencies = [("shop", "0002_rename_name_product_title")]
+   operations = [migrations.AlterModelOptions("order", {"ordering": ["pk"]})]
+
+.. code-block:: diff
+
+   # shop/models.py
+    class Product(models.Model):
+   -    name = models.CharField(max_length=100)
+   +    title = models.CharField(max_length=100)
+
+        quantity = models.IntegerField(default=1)
+   +    class Meta:
+   +        ordering = ["pk"]
+
+"""
+
+
+def complete_story(page: Path, story: str) -> str:
+    """Add the steps that a page only describes in words."""
+    if page.stem == "adopting":
+        return HISTORY + story
+    has_migrations = "# shop/migrations/" in story or "price_decimal" in story
+    if page.stem in {"changes", "stages"} and has_migrations:
+        later = "In a later release, drop the column"
+        return story.replace(later, DEPLOYMENT + later) + DEPLOYMENT
+    return story
+
+
 STORIES = {
     f"{page.stem}-{number}": story
     for page in PAGES
     if page.stem not in {*WITH_SERVERS, "README"}
-    for number, story in enumerate(page.read_text().split("\n.. A fresh shop.\n"))
-    if "python manage.py" in story
+    for number, text in enumerate(page.read_text().split("\n.. A fresh shop.\n"))
+    if "python manage.py" in (story := complete_story(page, text))
 }
 
 
@@ -97,7 +145,8 @@ def test_generated_text_is_up_to_date() -> None:
     assert result.returncode == 0, result.stderr
 
 
-def test_readme_begins_with_a_diagnostic_and_the_two_commands() -> None:
+def test_readme_begins_with_the_commands_and_a_diagnostic() -> None:
     lines = (ROOT / "README.rst").read_text().splitlines()
+    for command in ("manage.py migrate  ", "pip install", "demo/run.py", "bin/pytest"):
+        assert command in "".join(lines[:45])
     assert "error[" in "".join(lines[:60])
-    assert "python manage.py migrate  " in "".join(lines[:80])

@@ -65,7 +65,8 @@ def test_example_produces_the_sql_and_journal_entries_that_the_page_shows(
 
 
 def test_paths_in_the_table_of_features_exist() -> None:
-    _, _, table = PAGE.partition("* - Feature")
+    _, _, table = (ROOT / "CONTRIBUTING.rst").read_text().partition("* - Feature")
+    table, _, _ = table.partition("\n\n")
     paths = re.findall(r"``([\w/]+(?:/|\.py))``", table)
 
     assert paths

@@ -123,13 +123,13 @@ def test_every_example_has_a_test() -> None:
     }
 
     assert examples == {
-        "Syzygy": ["sh", "python", "console"],
-        "Try it": ["sh"],  # test_demo.py runs the demo.
-        "Stages": ["console", "python", "python"],
-        "Checks": ["console"],
+        "Syzygy": ["sh"],
+        # test_demo.py runs the demo, and .ci/run runs the tests' command.
+        "Getting started": ["sh", "sh"],
+        "Unsafe changes": ["python", "console"],
+        "Stages": ["python", "python"],
         "Multiple clusters": ["sh", "python"],
         "Rolling back": ["sh"],
-        "Tests": ["sh"],  # .ci/run runs this command.
     }
 
 
@@ -167,31 +167,19 @@ def test_plan_shows_sql_and_locks(shop: Shop) -> None:
 
 
 def test_renamed_field_is_refused(shop: Shop) -> None:
-    introduction = SECTIONS["Syzygy"]
-    example = introduction[introduction.index(".. code-block:: python") :]
-
-    follow_story(shop, example, FLAGS)
+    follow_story(shop, SECTIONS["Unsafe changes"], FLAGS)
 
     assert list(shop.folder.glob("shop/migrations/0002*")) == []
 
 
 def test_commands_for_ci_accept_a_safe_release(shop: Shop) -> None:
     replace_phone_with_language(shop)
-    commands = re.findall(r"``manage\.py (.+?)``", SECTIONS["Installation"])
+    commands = re.findall(r"``manage\.py (.+?)``", SECTIONS["Getting started"])
 
     assert [succeed(shop, command) for command in commands] == [
         "System check identified no issues (0 silenced).",
         "Checked 2 migrations: no errors or warnings.",
     ]
-
-
-def test_each_stage_prints_what_the_readme_shows(shop: Shop) -> None:
-    replace_phone_with_language(shop)
-    example, _, _ = SECTIONS["Stages"].partition(".. code-block:: python")
-
-    follow_story(shop, example, FLAGS)
-
-    assert get_customer_columns(shop) == NEW_COLUMNS
 
 
 def test_declared_stage_postpones_the_data_migration(shop: Shop) -> None:
@@ -283,7 +271,11 @@ def test_check_rejects_a_migration_that_needs_both_stages(shop: Shop) -> None:
     """)
     shop.write("shop/migrations/0002_contact.py", migration)
 
-    follow_story(shop, SECTIONS["Checks"], FLAGS)
+    output, status = shop.run("python manage.py check")
+
+    assert status == 1
+    assert "[ambiguous-stage]" in output
+    assert "HINT: Split the migration into these files" in output
 
 
 def deploy_in_three_clusters(shop: Shop) -> None:

@@ -10,7 +10,7 @@ import shlex
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from textwrap import dedent
+from textwrap import dedent, indent
 
 from tests.support import ROOT
 from tests.support.processes import ForkServer
@@ -34,6 +34,16 @@ def find_blocks(story: str) -> Iterator[tuple[str, str, str]]:
             yield block["language"], comment["name"], text[comment.end() :]
         else:
             yield block["language"], "", text
+
+
+def complete_migration(body: str) -> str:
+    """Return a migration's file, given the body of its class as the manual shows it."""
+    page = (ROOT / "docs" / "data-migrations.rst").read_text()
+    [imports] = [code for _, _, code in find_blocks(page) if "import Stage" in code]
+    own_import = re.compile(r"^from .*\n", re.MULTILINE)
+    imports += "".join(own_import.findall(body))
+    body = indent(own_import.sub("", body), "    ")
+    return f"{imports}\n\nclass Migration(migrations.Migration):\n{body}"
 
 
 class Shop:
@@ -70,11 +80,14 @@ class Shop:
         If the file is new or the block has a ``from django.db import`` line, the block
         becomes the whole file. Otherwise, it's merged in: classes replace those of the
         same name, ``from`` imports go at the top, and anything else is appended.
+        A block for a migration can leave out everything but the body of its class.
         """
         path = self.folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         (path.parent / "__init__.py").touch()
-        if "from django.db import" not in text and path.exists():
+        if re.search(r"^operations = ", text, re.MULTILINE):
+            text = complete_migration(text)
+        elif "from django.db import" not in text and path.exists():
             source = path.read_text()
             old = {
                 node.name: ast.get_source_segment(source, node) or ""
@@ -92,6 +105,18 @@ class Shop:
             text = source
         path.write_text(text)
 
+    def patch(self, name: str, diff: str) -> None:
+        """Apply a ``diff`` block, whose changes are separated by blank lines."""
+        path = self.folder / name
+        source = path.read_text()
+        for change in diff.strip("\n").split("\n\n"):
+            lines = change.splitlines()
+            old = "".join(f"{line[1:]}\n" for line in lines if line[0] != "+")
+            new = "".join(f"{line[1:]}\n" for line in lines if line[0] != "-")
+            assert source.count(old) == 1, change
+            source = source.replace(old, new)
+        path.write_text(source)
+
 
 def succeed(shop: Shop, command: str) -> str:
     """Run a management command, assert that it succeeds, and return its output."""
@@ -106,6 +131,8 @@ def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
         if language == "python":
             if path:
                 shop.write(path, text)
+        elif language == "diff":
+            shop.patch(path, text)
         elif language == "console":
             for part in text.removeprefix("$ ").split("\n$ "):
                 command, _, expected = part.partition("\n")
@@ -120,9 +147,15 @@ def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
                 assert code == 0, f"$ {command}\n{output}"
 
 
-def follow_page(shop: Shop, part: int) -> None:
-    """Write the files shown in one part of ``docs/other-packages.rst``."""
+def read_part(phrase: str) -> str:
+    """Return the story in ``docs/other-packages.rst`` that contains a phrase."""
     page = (ROOT / "docs" / "other-packages.rst").read_text()
-    for _, path, text in find_blocks(page.split("\n.. A fresh shop.\n")[part]):
+    [part] = [part for part in page.split("\n.. A fresh shop.\n") if phrase in part]
+    return part
+
+
+def write_files(shop: Shop, story: str) -> None:
+    """Write the files that ``story`` shows, without running its commands."""
+    for _, path, text in find_blocks(story):
         if path:
             shop.write(path, text)

@@ -18,7 +18,7 @@ from django.db.models import IntegerField
 from tests.support import ROOT
 from tests.support.books import Books
 from tests.support.databases import empty_database
-from tests.support.example_shop import Shop, follow_page, succeed
+from tests.support.example_shop import Shop, read_part, succeed, write_files
 from tests.support.marks import only_postgresql
 from tests.support.plugin import require_module
 from tests.support.processes import ForkServer
@@ -47,7 +47,8 @@ def test_django_linear_migrations_records_the_last_of_the_split_migrations(
     succeed(shop, "create_max_migration_files")
     assert "syzygy.W001" in succeed(shop, "check")
 
-    follow_page(shop, 2)  # Combine the two commands, as the manual describes.
+    # Combine the two commands, as the manual describes.
+    write_files(shop, read_part("django_linear_migrations"))
     shop.write("shop/models.py", CUSTOMER_WITH_EMAIL_INSTEAD_OF_PHONE)
     succeed(shop, "makemigrations")
 
@@ -89,7 +90,11 @@ def test_django_pgviews_redux_sees_its_views_as_applied(
         f"DATABASES = {{'default': {server!r}}}\n"
         "INSTALLED_APPS = ['shop', 'syzygy', 'django_pgviews']",
     )
-    follow_page(shop, 3)  # Combine the commands, as the manual describes.
+    # Combine each command as the manual does for django-linear-migrations.
+    example = read_part("django_pgviews.management.commands")
+    example = example.replace("django_linear_migrations", "django_pgviews")
+    write_files(shop, example)
+    write_files(shop, example.replace("makemigrations", "migrate"))
     succeed(shop, "migrate")
     models = shop.folder / "shop" / "models.py"
     without_view = models.read_text()

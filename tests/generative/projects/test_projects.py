@@ -11,7 +11,7 @@ import pytest
 
 from tests.support import ROOT
 
-# Each of these seeds found a fault in Syzygy 2.1.0.
+# Each of these seeds guards against the fault that it names.
 REGRESSIONS = {
     34: "A new key's migration doesn't depend on the target's app.",
     48: "check rejects a new app's second migration.",
