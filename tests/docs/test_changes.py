@@ -23,7 +23,13 @@ import pytest
 from tests.settings import VENDOR
 from tests.support import ROOT
 from tests.support.diagnostics import find_warnings
-from tests.support.example_shop import Shop, find_blocks, follow_story, succeed
+from tests.support.example_shop import (
+    END_OF_RECIPE,
+    Shop,
+    find_blocks,
+    follow_story,
+    succeed,
+)
 from tests.support.processes import ForkServer
 from tests.support.recipes import read_release
 
@@ -32,17 +38,18 @@ pytestmark = [
     pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite."),
 ]
 
-PAGE = "".join(
+PAGE = "\n".join(
     (ROOT / "docs" / name).read_text()
     for name in ("changes.rst", "data-migrations.rst")
 )
 LATER_RELEASE = "In a later release, drop the column"
 
 
-def read_page(start: str, end: str = ".. A fresh shop.") -> str:
+def read_page(start: str, end: str = "") -> str:
     """Return the text between two phrases, by default up to the end of the recipe."""
     position = PAGE.index(start)
-    return PAGE[position : PAGE.index(end, position)] + "\n"
+    text, _ = re.split(re.escape(end) or END_OF_RECIPE, PAGE[position:], maxsplit=1)
+    return f"{text}\n"
 
 
 def evaluate(release: Shop, expression: str) -> str:
@@ -85,7 +92,7 @@ def test_old_release_deletes_a_row_that_a_new_model_refers_to(
     Its post-deploy migration deletes the reviews of customers who no longer exist.
     """
     old, new = releases.old, releases.new
-    releases.follow_and_pre_deploy(read_page(".. _new-foreign-key:"))
+    releases.follow_and_pre_deploy(read_page("Add a foreign key\n-"))
 
     evaluate(new, "[Review.objects.create(customer_id=pk) for pk in (1, 2)]")
     evaluate(old, "Customer.objects.get(pk=1).delete()")
@@ -105,7 +112,7 @@ def test_old_release_deletes_rows_that_new_fields_refer_to(releases: Releases) -
     The shop starts with customers 1 and 2 and products 1 and 2.
     """
     old, new = releases.old, releases.new
-    recipe = read_page(".. _new-foreign-key:")
+    recipe = read_page("Add a foreign key\n-")
     blocks = list(find_blocks(recipe))
     queries = [text for language, _, text in blocks if language == "sql"]
     [(path, cleanup)] = [(path, text) for _, path, text in blocks if "RunSQL" in text]
@@ -496,7 +503,7 @@ def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
     """The recipe removes ``phone`` from the state only, so its two values survive."""
     old, new = releases.old, releases.new
     # The page's field isn't unique, so an earlier deployment makes it so.
-    history = read_page(".. _keeping-data:", "Then delete the field")
+    history = read_page("Keep the data of a removed field\n", "Then delete the field")
     history = history.replace('db_default=""', "unique=True")
     history = history.replace("optional_phone", "unique_phone")
     follow_story(old, history)
@@ -504,7 +511,7 @@ def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
     succeed(old, "migrate")
 
     # That deployment used the number 0002, so renumber the recipe's migrations.
-    recipe = read_page(".. _keeping-data:", LATER_RELEASE)
+    recipe = read_page("Keep the data of a removed field\n", LATER_RELEASE)
     recipe = recipe.replace("0003_", "0004_").replace("0002_", "0003_")
     releases.follow_and_pre_deploy(
         recipe.replace('db_default=""', "unique=True, null=True")
@@ -518,8 +525,10 @@ def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
 
 def test_kept_column_is_not_dropped_in_the_same_deployment(releases: Releases) -> None:
     """The recipe's two releases are deployed at once, despite the required stop."""
-    follow_story(releases.new, read_page(".. _keeping-data:", LATER_RELEASE))
-    follow_story(releases.new, read_page(LATER_RELEASE, "\nData migrations\n="))
+    follow_story(
+        releases.new, read_page("Keep the data of a removed field\n", LATER_RELEASE)
+    )
+    follow_story(releases.new, read_page(LATER_RELEASE))
 
     output, code = releases.new.run("python manage.py migrate --pre-deploy")
 

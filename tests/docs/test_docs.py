@@ -23,13 +23,14 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from textwrap import indent
 
 import pytest
 
 from syzygy import conf
 from tests.settings import VENDOR
 from tests.support import ROOT
-from tests.support.example_shop import Shop, follow_story
+from tests.support.example_shop import END_OF_RECIPE, Shop, follow_story
 from tests.support.processes import ForkServer
 
 PAGES = [
@@ -73,12 +74,33 @@ HISTORY = """
    +        ordering = ["pk"]
 
 """
+BASELINE = """
+.. code-block:: python
+
+   # config/settings.py
+   MIGRATION_STAGES_BASELINE = {"shop": "0003_alter_order_options"}
+
+.. code-block:: console
+
+   $ python manage.py check
+   System check identified no issues (0 silenced).
+
+"""
+REMOVAL_OF_PHONE = """
+.. code-block:: diff
+
+   # shop/models.py
+   -    phone = models.CharField(max_length=20)
+
+"""
 
 
 def complete_story(page: Path, story: str) -> str:
     """Add the steps that a page only describes in words."""
     if page.stem == "adopting":
-        return HISTORY + story
+        return HISTORY + story + BASELINE
+    if "0002_clean_up.py" in story:
+        return REMOVAL_OF_PHONE + story
     has_migrations = "# shop/migrations/" in story or "price_decimal" in story
     if page.stem in {"changes", "stages"} and has_migrations:
         later = "In a later release, drop the column"
@@ -86,12 +108,22 @@ def complete_story(page: Path, story: str) -> str:
     return story
 
 
+def split_into_stories(page: Path) -> list[str]:
+    """Split a page at each fresh shop, which includes every recipe in changes.rst."""
+    separator = END_OF_RECIPE if page.stem == "changes" else r"\n\.\. A fresh shop\.\n"
+    return re.split(separator, page.read_text())
+
+
 STORIES = {
     f"{page.stem}-{number}": story
     for page in PAGES
     if page.stem not in {*WITH_SERVERS, "README"}
-    for number, text in enumerate(page.read_text().split("\n.. A fresh shop.\n"))
+    for number, text in enumerate(split_into_stories(page))
     if "python manage.py" in (story := complete_story(page, text))
+}
+STORIES |= {
+    path.stem: f".. code-block:: yaml\n\n{indent(path.read_text(), '   ')}"
+    for path in sorted(ROOT.glob("docs/examples/ci/*.yml"))
 }
 
 

@@ -125,8 +125,7 @@ def test_every_example_has_a_test() -> None:
     assert examples == {
         "Syzygy": ["sh"],
         # test_demo.py runs the demo, and .ci/run runs the tests' command.
-        "Getting started": ["sh", "sh"],
-        "Unsafe changes": ["python", "console"],
+        "Getting started": ["sh", "sh", "diff", "console"],
         "Stages": ["python", "python"],
         "Multiple clusters": ["sh", "python"],
         "Rolling back": ["sh"],
@@ -167,7 +166,10 @@ def test_plan_shows_sql_and_locks(shop: Shop) -> None:
 
 
 def test_renamed_field_is_refused(shop: Shop) -> None:
-    follow_story(shop, SECTIONS["Unsafe changes"], FLAGS)
+    section = SECTIONS["Getting started"]
+    example = section[section.index(".. code-block:: diff") :]
+
+    follow_story(shop, example, FLAGS)
 
     assert list(shop.folder.glob("shop/migrations/0002*")) == []
 

@@ -22,6 +22,8 @@ BLOCK = re.compile(
 )
 # Match a comment that gives only a file name, on the first line of a code block.
 FILE_NAME = re.compile(r"# (?P<name>Procfile|[\w./-]*\.\w+)\n")
+# Match the place in changes.rst where the next section or a fresh shop starts.
+END_OF_RECIPE = r"\n\n(?=.+\n[-=]{4,}\n|\.\. A fresh shop\.)"
 # The fingerprint of the shop before a page changes it.
 DEPLOYED = "m88c27b52f7da"
 

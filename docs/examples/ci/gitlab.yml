@@ -1,0 +1,15 @@
+# Copy this to .gitlab-ci.yml.
+check:
+  image: python:3.13
+  rules:
+    - if: $CI_PIPELINE_SOURCE == "merge_request_event"
+  variables:
+    GIT_DEPTH: 0
+  script:
+    - pip install -r requirements.txt
+    - python manage.py check_migrations --since origin/main --format gitlab > migrations.json
+    - python manage.py check
+  artifacts:
+    when: always
+    reports:
+      codequality: migrations.json
