@@ -98,7 +98,8 @@ REMOVAL_OF_PHONE = """
 def complete_story(page: Path, story: str) -> str:
     """Add the steps that a page only describes in words."""
     if page.stem == "adopting":
-        return HISTORY + story + BASELINE
+        after = "If your latest migrations"
+        return HISTORY + story.replace(after, BASELINE + after)
     if "0002_clean_up.py" in story:
         return REMOVAL_OF_PHONE + story
     has_migrations = "# shop/migrations/" in story or "price_decimal" in story
