@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from syzygy import conf
+from syzygy import third_party
 from syzygy.checks.base.copies import COPY_THEN_DROP
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.inputs import CheckedDeployment
@@ -53,7 +53,7 @@ def offer_downtime(
     overrides = "\n".join(
         f'"{judged.migration}": Stage.POST_DEPLOY,'
         for judged in migrations
-        if not judged.verdict.safe and not conf.is_third_party(judged.key[0])
+        if not judged.verdict.safe and not third_party.is_third_party(judged.key[0])
     )
     if overrides:
         text = (

@@ -93,7 +93,9 @@ def test_unrelated_migrations_overtake_a_validation(books: Books) -> None:
     books.add(operations.AddConstraintNotValid("Book", check))
     books.add(operations.ValidateConstraint("Book", "positive"))
     books.add(migrations.AddField("Book", "stock", IntegerField(default=1)))
-    books.add(migrations.RunSQL("UPDATE shop_book SET stock = 2", ""))
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET stock = 2", ""), stage="pre_deploy"
+    )
 
     migrate("--pre-deploy")
 

@@ -16,3 +16,8 @@ def run_pasted(*commands: str) -> None:
     assert commands
     for command in commands:
         run(*shlex.split(command))
+
+
+def find_accepted_losses(error: str) -> list[str]:
+    """Return the ``--accept-loss`` arguments that an error ends with, if any."""
+    return re.findall(r"--accept-loss=\S+", error.replace("-loss ", "-loss="))

@@ -33,7 +33,7 @@ pytestmark = only_postgresql
 CUSTOMER_WITH_EMAIL_INSTEAD_OF_PHONE = """
 class Customer(models.Model):
     name = models.CharField(max_length=100)
-    email = models.CharField(max_length=100, default="")
+    email = models.EmailField(default="")
 """
 
 
@@ -248,7 +248,9 @@ def test_third_party_fields_and_triggers_survive_a_deployment_and_its_rollback(
 
     def develop(release: str) -> None:
         shop.write("shop/models.py", THIRD_PARTY_MODELS.replace("old", release))
-        succeed(shop, "makemigrations shop --noinput")
+        # None of the similar fields was renamed.
+        output, status = shop.run("yes n | python manage.py makemigrations shop")
+        assert status == 0, output
 
     develop("old")
     succeed(shop, "migrate")

@@ -45,6 +45,11 @@ class Run:
         return self.report.status is Status.SUCCEEDED
 
     @property
+    def has_finished(self) -> bool:
+        """Whether all the steps have run, even if the old schema isn't back."""
+        return self.has_succeeded or "old schema isn't back" in self.report.error
+
+    @property
     def error(self) -> list[str]:
         """The lines of the error."""
         return [line.strip() for line in self.report.error.splitlines()]

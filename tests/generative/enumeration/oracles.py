@@ -39,7 +39,7 @@ class Rollback:
     first: Snapshot
     new_rows: Sequence[Row]
     runs: list[Run]
-    # Whether a plan has said that its command destroys data.
+    # Whether a plan or a refusal has said that its command destroys data.
     is_announced: bool
     # The last command of a second try, after the new release's rows were deleted.
     repeated: Run | None = None
@@ -140,14 +140,16 @@ class Oracles:
         if rollback.repeated is None:
             yield from self._judge_end(last, rollback.first, rollback.new_rows)
             return
-        if not last.has_succeeded and rollback.repeated.has_succeeded:
+        if not last.has_finished and rollback.repeated.has_finished:
             yield self._classify_stopped_rollback(last, rollback.new_rows), last.error
         yield from self._judge_end(rollback.repeated, rollback.first, ())
 
     def _judge_end(
         self, last: Run, first: Snapshot, new_rows: Sequence[Row]
     ) -> Objections:
-        if not last.has_succeeded:
+        if last.has_succeeded and NOT_RESTORED in last.report.output:
+            yield Kind.ROLLBACK_SCHEMA, ["The exit status is 0."]
+        if not last.has_finished:
             yield self._classify_stopped_rollback(last, new_rows), last.error
             return
         differences = compare_schemas(first, last.after)
@@ -177,7 +179,7 @@ class Oracles:
         """Oracles 3 and 4, for a rollback without the files. Their columns stay."""
         yield from self._judge_values(rollback)
         [run] = rollback.runs
-        if not run.has_succeeded:
+        if not run.has_finished:
             yield Kind.CRASH if _has_crashed(run) else Kind.ROLLBACK_STOPS, run.error
 
     def _judge_values(self, rollback: Rollback) -> Objections:

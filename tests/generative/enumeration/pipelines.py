@@ -20,6 +20,7 @@ from tests.generative.enumeration.results import Finding, Kind, Objections, Resu
 from tests.generative.enumeration.rows import ALL_ROWS, FIRST_ROWS, NEW_ROWS, Row
 from tests.generative.enumeration.writers import NotWritten, Rollout, Writers
 from tests.generative.simulator.commands import Status
+from tests.support.offered_commands import find_accepted_losses
 
 logger = logging.getLogger(__name__)
 
@@ -366,19 +367,25 @@ class Pipelines:
             self.deployment.insert(row)
         drops_columns = bool(self.deployment.snapshot.columns - first.columns)
         rollback = Rollback(first, new_rows, runs=[], is_announced=False)
+        accepting = []
         for arguments in commands:
             is_last = arguments is commands[-1]
             if reads_plans or (new_rows and drops_columns and is_last):
                 rollback.is_announced |= self.deployment.plans_to_destroy_data(
                     *arguments
                 )
-            rollback.runs.append(self.deployment.migrate(*arguments))
+            run = self.deployment.migrate(*arguments)
+            if accepting := find_accepted_losses(run.report.error):
+                assert run.before == run.after, run.error
+                rollback.is_announced = True
+                run = self.deployment.migrate(*arguments, *accepting)
+            rollback.runs.append(run)
             if not rollback.runs[-1].has_succeeded:
                 break
         if new_rows and rollback.is_incomplete:
             self.deployment.delete_new_rows()
             for arguments in commands[len(rollback.runs) - 1 :]:
-                rollback.repeated = self.deployment.migrate(*arguments)
+                rollback.repeated = self.deployment.migrate(*arguments, *accepting)
                 if not rollback.repeated.has_succeeded:
                     break
         return rollback

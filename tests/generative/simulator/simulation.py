@@ -44,6 +44,7 @@ from tests.generative.simulator.results import Outcome, Result, Stop
 from tests.generative.simulator.traffic import Traffic
 from tests.support import resuming
 from tests.support.clock import frozen_clock, frozen_defaults
+from tests.support.offered_commands import find_accepted_losses
 
 logger = logging.getLogger(__name__)
 
@@ -258,6 +259,8 @@ class Simulation:
         """Apply all migrations while no release is live, as after a refusal."""
         self.traffic.stop("old")
         report = self._try_migrate()
+        if "was rolled back or replaced" in report.error:  # It's meant to return.
+            report = self._try_migrate(*find_accepted_losses(report.error))
         if report.status is Status.ROWS_REJECTED and not self.are_rows_proven:
             raise Stop(
                 Outcome.IMPOSSIBLE,
@@ -366,7 +369,10 @@ class Simulation:
         self._start("old", self.deployed)
         self.traffic.serve()
         self._stop("new")
-        self._migrate(*target)
+        report = self._try_migrate(*target)
+        if accepting := find_accepted_losses(report.error):
+            report = self._try_migrate(*target, *accepting)
+        self._check_success(report)
         self._check_reverted()
 
     def _abandon_and_roll_back(self) -> None:

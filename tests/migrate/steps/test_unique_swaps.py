@@ -575,6 +575,7 @@ def test_gap_in_a_third_party_app_is_refused_until_a_setting_accepts_it(
         migrations.RunSQL("UPDATE shop_book SET pages = 0 WHERE pages < 0", ""),
         migrations.AddConstraint("book", unique("title", "pages", name="new")),
     )
+    settings.MIGRATION_STAGES_FALLBACK = {"shop": "pre_deploy"}
     books.monkeypatch.setattr(third_party, "is_third_party", lambda app_label: True)
 
     assert '"shop.0002_step": ["constraint-gap"],' in refusal()

@@ -386,6 +386,9 @@ def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
     )
     assert "Dropped constraint shop_book.positive" in migrate("--status")
 
+    with refused_with("schema-not-restored"):
+        migrate("--rollback-to", old_release())
+
     execute("DELETE FROM shop_book")
     migrate("--rollback-to", old_release())
     assert read_status()["temporary"] == []

@@ -214,6 +214,7 @@ def test_new_release_only_gets_its_new_db_default_if_it_is_also_the_default(
         "Book.stock": IntegerField(db_default=2, default=2),
     }
     new = edit(books, old, changes)
+    books.project.ignore("one-column")
 
     migrate("--pre-deploy")
 
@@ -261,6 +262,7 @@ def test_array_with_another_type_of_item_is_converted_as_advised(
 def test_array_with_longer_items_keeps_its_column(books: Books) -> None:
     old = deploy(books, {"Book.tags": ArrayField(char(2))})
     new = edit(books, old, {"Book.tags": ArrayField(SlugField(max_length=4))})
+    books.project.ignore("longer-array-items")
 
     migrate("--pre-deploy")
 

@@ -1193,6 +1193,7 @@ def test_late_removal_of_an_index_holds_back_no_other_constraint(books: Books) -
         books,
         {"Book.title": char(default=""), "Book.ref": char(null=True), "Book": options},
     )
+    books.project.accept_gaps()
 
     migrate("--pre-deploy")
     assert_only_new_duplicates_are_rejected()

@@ -468,6 +468,7 @@ def test_edit_of_what_has_run_is_refused(books: Books, edited: list[Any]) -> Non
 
     books.correct(*edited)
     add_title_update_before_0002(books)
+    books.project.ignore("undeclared-stage")
 
     with assert_no_changes(), refused_with("not-resumed") as error:
         migrate("--pre-deploy")
