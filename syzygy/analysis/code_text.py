@@ -76,7 +76,9 @@ class CodeText:
 # Cached because several checks read the same SQL, which may be very long.
 @lru_cache(maxsize=16)
 def _find_words(text: str) -> set[str]:
-    words = set(re.findall(r"\w+", _CLAUSES.sub(" ", text).lower()))
+    words = set(re.findall(r"\w+", text.lower()))
+    if "by" in words:
+        words = set(re.findall(r"\w+", _CLAUSES.sub(" ", text).lower()))
     parts = {part for word in words if "__" in word for part in word.split("__")}
     return words | (parts - {""})
 

@@ -47,7 +47,7 @@ for module in pkgutil.walk_packages(syzygy.__path__, "syzygy."):
         with contextlib.suppress(ImportError):
             importlib.import_module(module.name)
 started = time.process_time()
-call_command(*sys.argv[1:], skip_checks=True)
+call_command(*sys.argv[1:])
 print(time.process_time() - started)
 """
 Models = dict[str, dict[str, str]]

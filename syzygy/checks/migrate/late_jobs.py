@@ -44,11 +44,13 @@ def find_losses(planner: Planner, format_command: FormatCommand) -> Iterator[Los
 def _find_called_off(planner: Planner, format_command: FormatCommand) -> Iterator[Loss]:
     """Yield the migrations that a plain ``migrate`` mustn't finish."""
     journal, selected = planner.journal, planner.selection.migrations
+    runs = journal.get_runs()
+    if not any(run.is_called_off or run.supersedes for run in runs.values()):
+        return
     covered = get_covered(planner)
     owners = {entry.owner for entry in journal.get_entries()}
     work = add_replaced(planner.loader, planner.selection.keys) | (covered & owners)
     is_rolling_back = bool(journal.get_pending_rollbacks())
-    runs = journal.get_runs() if work or is_rolling_back else {}
     # A squash that was half applied was deployed under the names that it replaces.
     if any(runs.keys().isdisjoint([get_key(m), *m.replaces[-1:]]) for m in selected):
         return  # No earlier command has seen this release, so this isn't a late job.

@@ -15,6 +15,7 @@ from django.db.models import Field
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.constants import Stage
+from syzygy.database.journal.records import DeploymentRecord
 from syzygy.migrate.planning.planner import Planner
 from syzygy.utils.output import format_migration
 
@@ -31,9 +32,12 @@ def record_start(planner: Planner) -> None:
         if is_first or selection.rollback:
             journal.update_runs(selection.keys, is_reverted=True)
     elif planner.database.is_deployment:
-        journal.update_runs(get_covered(planner), is_called_off=False)
+        history = journal.get_since(0)
+        runs = [run for record in history for run in record.migrations.values()]
+        if any(run.is_called_off for run in runs):
+            journal.update_runs(get_covered(planner), is_called_off=False)
         if is_first:
-            _record_superseded(planner)
+            _record_superseded(planner, [item for item in history if not item.ended])
 
 
 def record_end(planner: Planner, *, is_new_release: bool) -> None:
@@ -107,10 +111,9 @@ def _find_left_out(planner: Planner) -> Iterator[MigrationKey]:
                 yield key
 
 
-def _record_superseded(planner: Planner) -> None:
+def _record_superseded(planner: Planner, records: list[DeploymentRecord]) -> None:
     """Record which migrations change the same thing as an unfinished deployment."""
     files = planner.loader.disk_migrations
-    records = planner.journal.get_open()
     if len(records) < 2:
         return
     earlier: dict[MigrationKey, dict[FieldOrModel, object]] = {}

@@ -6,7 +6,8 @@ table is involved. This module only checks the sizes of tables that the migratio
 touch, because reading a table's size means waiting for any locks on it.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
@@ -63,11 +64,12 @@ def has_change_of_large_table(database: Database, state: ProjectState) -> bool:
     if not database.is_in_use or not database.backend.features.backfills_online:
         return False
     entries = database.journal.get_entries()
-    return any(_is_about_large_table(database, entry, state) for entry in entries)
+    is_large = cache(database.is_large)  # Many entries may be about the same table.
+    return any(_is_about_large_table(is_large, entry, state) for entry in entries)
 
 
 def _is_about_large_table(
-    database: Database, entry: Entry, state: ProjectState
+    is_large: Callable[[str], bool], entry: Entry, state: ProjectState
 ) -> bool:
     kind = entry.key.kind
     if kind is EntryKind.UNFINISHED_STATEMENT:
@@ -82,7 +84,7 @@ def _is_about_large_table(
         if kind is EntryKind.WIDENED_COLUMN and _may_be_referenced(name, field, state):
             return True
         tables.update(_find_related_tables(name, field, key.model, state))
-    return any(database.is_large(table) for table in sorted(tables))
+    return any(map(is_large, sorted(tables)))
 
 
 def _may_reach_any_table(info: OperationInfo, state: ProjectState) -> bool:
