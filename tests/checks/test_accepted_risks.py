@@ -16,6 +16,7 @@ from tests.support.diagnostics import find_diagnostics, find_warnings, read_warn
 from tests.support.fields import char, money
 from tests.support.rollbacks import old_release
 from tests.support.sql import applied, column, execute
+from tests.support.third_party import set_third_party
 
 
 @pytest.mark.parametrize(
@@ -72,7 +73,7 @@ def test_unsafe_migration_in_a_third_party_app_gets_a_warning(
 ) -> None:
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=7)
-    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
+    set_third_party(monkeypatch, lambda app_label: True)
     books.add(migrations.AddField("book", "total", models.IntegerField(null=True)))
     books.add(unsafe_operation, name="unsafe")
 

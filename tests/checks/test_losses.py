@@ -21,6 +21,7 @@ from tests.support.pasting import paste, paste_into_migration, paste_offer
 from tests.support.plugin import require_program
 from tests.support.repository import commit, git
 from tests.support.sql import applied, column, execute, query
+from tests.support.third_party import set_third_party
 
 DOUBLE_PAGES = migrations.RunSQL("UPDATE shop_book SET pages = pages * 2", "")
 DELETE_ALL_BOOKS = migrations.RunSQL("DELETE FROM shop_book", "")
@@ -35,9 +36,7 @@ def deploy_emma_with_100_pages(books: Books) -> None:
 
 
 def mark_as_third_party(books: Books, app_label: str) -> None:
-    books.monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda app: app == app_label
-    )
+    set_third_party(books.monkeypatch, lambda app: app == app_label)
 
 
 def save_titles_in_capitals(apps: Any, editor: Any) -> None:

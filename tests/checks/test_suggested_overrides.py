@@ -20,6 +20,7 @@ from tests.support.diagnostics import find_diagnostics, read_offer
 from tests.support.fields import char
 from tests.support.pasting import paste_into_migration, paste_offer
 from tests.support.schema import schema
+from tests.support.third_party import set_third_party
 
 ADD_NULLABLE_TOTAL = migrations.AddField(
     "book", "total", models.IntegerField(null=True)
@@ -359,7 +360,7 @@ def test_third_party_app_gets_no_offer_for_a_unique_field_with_one_default(
     books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deploy_books_a_to_e(books)
-    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
+    set_third_party(monkeypatch, lambda app_label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     books.add(
         migrations.AddField("book", "code", models.IntegerField(default=0, unique=True))

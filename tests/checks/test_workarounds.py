@@ -24,6 +24,7 @@ from tests.support.fields import char
 from tests.support.pasting import paste_into_migration, paste_offer
 from tests.support.sources import write
 from tests.support.sql import column, execute
+from tests.support.third_party import set_third_party
 
 ADD_NULLABLE_TOTAL = migrations.AddField(
     "book", "total", models.IntegerField(null=True)
@@ -169,7 +170,7 @@ def test_third_party_app_is_accepted_in_the_settings(
     """The error suggests overrides, which turn it into a warning for each migration."""
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
-    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
+    set_third_party(monkeypatch, lambda app_label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     books.add(migrations.AlterField("book", "pages", models.IntegerField(default=0)))
     books.add(migrations.RenameField("book", "pages", "size"))

@@ -34,6 +34,7 @@ from tests.support.fields import char
 from tests.support.marks import only_mysql, only_servers
 from tests.support.project import Project
 from tests.support.sql import applied, column, execute, query
+from tests.support.third_party import set_third_party
 
 
 def get_notes(error: BaseException) -> str:
@@ -404,9 +405,7 @@ def test_destructive_sql_runs_pre_deploy_if_it_declares_that_stage(
 
 def test_destructive_sql_runs_pre_deploy_in_a_third_party_app(books: Books) -> None:
     books.deploy(code=char(null=True))
-    books.monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda app_label: True
-    )
+    set_third_party(books.monkeypatch, lambda app_label: True)
     books.add(migrations.RunSQL("DROP VIEW IF EXISTS report", ""))
 
     migrate("--pre-deploy")

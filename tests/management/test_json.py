@@ -23,6 +23,7 @@ from tests.support.fields import refer
 from tests.support.marks import only_servers
 from tests.support.planned import read_document
 from tests.support.sql import applied, execute
+from tests.support.third_party import set_third_party
 
 
 def run_failing_plan(*arguments: str) -> tuple[str, CommandError]:
@@ -81,7 +82,7 @@ def test_json_has_the_same_errors_as_the_text(books: Books) -> None:
 def test_json_reports_an_unsafe_third_party_migration(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
-    books.monkeypatch.setattr("syzygy.third_party.is_third_party", lambda _: True)
+    set_third_party(books.monkeypatch, lambda _: True)
     books.add(migrations.RenameField("book", "title", "name"))
 
     document = run("check_migrations", "--format=json")

@@ -23,6 +23,7 @@ from tests.support.diagnostics import find_diagnostics, read_warnings
 from tests.support.fields import char
 from tests.support.marks import only_servers
 from tests.support.sources import write
+from tests.support.third_party import set_third_party
 
 TASKS = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 CODE_THAT_USES_FILES_MAIL_AND_TASKS = f"""
@@ -223,9 +224,7 @@ def test_third_party_code_that_fails_on_generated_rows_is_a_warning(
 ) -> None:
     """The generated addresses don't contain an "@"."""
     books.deploy(address=char())
-    books.monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda app: app == "shop"
-    )
+    set_third_party(books.monkeypatch, lambda app: app == "shop")
     books.add(migrations.RunPython(split_email_addresses, migrations.RunPython.noop))
     books.project.add("press", "0001_own", [migrations.RunSQL("", "")])
 
@@ -238,9 +237,7 @@ def test_third_party_code_that_fails_on_generated_rows_is_a_warning(
 
 def test_third_party_sql_that_fails_is_an_error(books: Books) -> None:
     books.deploy(address=char())
-    books.monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda app: app == "shop"
-    )
+    set_third_party(books.monkeypatch, lambda app: app == "shop")
     books.add(migrations.RunSQL("UPDATE shop_book SET missing = 1", reverse_sql=""))
     books.project.add("press", "0001_own", [migrations.RunSQL("", "")])
 

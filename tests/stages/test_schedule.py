@@ -36,6 +36,7 @@ from syzygy.stages.ordering.overtaking import find_blockers
 from syzygy.stages.ordering.skipping import restore_skipped
 from syzygy.stages.schedule import Schedule, make_schedule
 from tests.support.fields import char, refer
+from tests.support.third_party import set_third_party
 
 ID_FIELD = "id", BigAutoField(primary_key=True)
 BOOK_FIELDS = [
@@ -766,9 +767,7 @@ def test_other_fallbacks_do_not_make_a_drop_run_before_the_rollout(
     fallback: Stage,
 ) -> None:
     """Only a third-party app's pre-deploy fallback would, so the SQL is blocked."""
-    monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda label: is_third_party
-    )
+    set_third_party(monkeypatch, lambda label: is_third_party)
     settings.MIGRATION_STAGES_FALLBACK = {"shop": fallback}
 
     assert "It depends on shop.0002" in find_schedule_errors(
@@ -784,7 +783,7 @@ def test_deletion_in_a_split_migration_does_not_count_as_declared_pre_deploy(
 
     Its deletion can't run ahead of 0002, as it could if the file declared that stage.
     """
-    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
+    set_third_party(monkeypatch, lambda label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     mixed: PendingMigration = [
         migrations.DeleteModel("Novel"),
@@ -937,7 +936,7 @@ def third_party_without_fallback(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Treat every app as third-party, with no fallback stage."""
-    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
+    set_third_party(monkeypatch, lambda label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
 
 

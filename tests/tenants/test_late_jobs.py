@@ -12,7 +12,7 @@ import pytest
 from django.conf import settings
 
 from tests.support import ROOT
-from tests.support.example_shop import Shop, follow_page, succeed
+from tests.support.example_shop import Shop, read_part, succeed, write_files
 from tests.support.marks import only_postgresql
 from tests.support.offered_commands import find_offered
 from tests.support.plugin import require_module
@@ -80,7 +80,7 @@ def template_folder(
     shop.write("config/settings.py", SETTINGS.format(server=server))
     shop.write("tenants/models.py", TENANT_MODELS)
     (shop.folder / "prepare.py").write_text(CREATE_TENANTS)
-    follow_page(shop, 1)
+    write_files(shop, read_part("TENANT_BASE_SCHEMA"))
     with temporary_database(DATABASE):
         with connect(DATABASE) as cursor:
             cursor.execute("CREATE SCHEMA acme; CREATE SCHEMA globex")

@@ -35,6 +35,7 @@ from tests.support.project import Project
 from tests.support.relations import create
 from tests.support.repository import commit, git
 from tests.support.sql import execute
+from tests.support.third_party import set_third_party
 
 pytestmark = pytest.mark.slow
 
@@ -434,9 +435,7 @@ def test_rewritten_example_of_a_third_party_app_is_still_reported(
     form: str,
 ) -> None:
     """The example renames ``Token.key``, so "shop" gets that model."""
-    monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda label: label == "shop"
-    )
+    set_third_party(monkeypatch, lambda label: label == "shop")
     token = "migrations.CreateModel('Token', [('key', models.IntegerField())])"
     write_class_bodies(committed_shop, f"operations = [{token}]")
     migrate()

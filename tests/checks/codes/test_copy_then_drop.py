@@ -24,6 +24,7 @@ from tests.support.pasting import paste
 from tests.support.relations import create, link_to
 from tests.support.sources import write
 from tests.support.sql import column, execute
+from tests.support.third_party import set_third_party
 
 # Tests of traced Python code write their migrations as text, from these pieces.
 ADD_NULLABLE_TOTAL = (
@@ -1200,9 +1201,7 @@ def test_copy_of_a_forgotten_column_is_refused_and_downtime_loses_nothing(
     """The field leaves the state first, and then SQL copies and drops its column."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=3)
-    books.monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda _: is_third_party
-    )
+    set_third_party(books.monkeypatch, lambda _: is_third_party)
     for operations in files:
         books.add(*operations)
     books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN pages", ""))

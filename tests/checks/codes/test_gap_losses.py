@@ -20,6 +20,7 @@ from tests.support.diagnostics import find_codes, find_diagnostics
 from tests.support.fields import char
 from tests.support.pasting import paste
 from tests.support.sql import applied, column, execute
+from tests.support.third_party import set_third_party
 
 
 def at_least(pages: int) -> CheckConstraint:
@@ -174,9 +175,7 @@ def test_gap_in_a_third_party_app_is_accepted_in_the_settings(
     books.deploy(options={"constraints": [at_least(0)]}, pages=IntegerField())
     books.add(migrations.RemoveConstraint("Book", "enough"))
     books.add(migrations.AddConstraint("Book", at_least(1)))
-    books.monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda app_label: True
-    )
+    set_third_party(books.monkeypatch, lambda app_label: True)
     error = refusal()
     assert "# syzygy: ignore" not in error
 
@@ -191,9 +190,7 @@ def test_gap_in_a_third_party_app_is_avoided_with_downtime(books: Books) -> None
     books.deploy(options={"constraints": [at_least(0)]}, pages=IntegerField())
     books.add(migrations.RemoveConstraint("Book", "enough"))
     books.add(migrations.AddConstraint("Book", at_least(1)))
-    books.monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda app_label: True
-    )
+    set_third_party(books.monkeypatch, lambda app_label: True)
     assert 'stop the old release and run "migrate" without --pre-deploy' in refusal()
 
     migrate()

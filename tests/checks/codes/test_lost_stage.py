@@ -13,6 +13,7 @@ from tests.support.diagnostics import find_codes
 from tests.support.pasting import paste
 from tests.support.rollbacks import without
 from tests.support.sql import column
+from tests.support.third_party import set_third_party
 
 TRIM_TITLES = migrations.RunSQL("UPDATE shop_book SET title = TRIM(title)", "")
 INSERT_SEED = migrations.RunSQL("INSERT INTO shop_book (title) VALUES ('seed')", "")
@@ -23,9 +24,7 @@ def deployed_package(books: Books) -> None:
     """Deploy "shop" as a third-party app, with one book titled " Emma"."""
     books.deploy()
     books.insert(title=" Emma")
-    books.monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda app: app == "shop"
-    )
+    set_third_party(books.monkeypatch, lambda app: app == "shop")
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ from tests.support.makemigrations import make
 from tests.support.rollbacks import old_release
 from tests.support.sources import write
 from tests.support.sql import column, execute, query
+from tests.support.third_party import set_third_party
 
 ADD_NULLABLE_TOTAL = migrations.AddField("book", "total", IntegerField(null=True))
 REMOVE_PAGES = migrations.RemoveField("book", "pages")
@@ -346,9 +347,7 @@ def test_several_fields_get_one_warning(books: Books) -> None:
 def test_third_party_app_gets_no_warning(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-    books.monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda app: app == "shop"
-    )
+    set_third_party(books.monkeypatch, lambda app: app == "shop")
     books.add(ADD_NULLABLE_TOTAL)
     books.add(REMOVE_PAGES)
 

@@ -20,6 +20,7 @@ from tests.support.fields import char
 from tests.support.makemigrations import make
 from tests.support.rollbacks import without
 from tests.support.sql import column, execute, query
+from tests.support.third_party import set_third_party
 
 REGENERATE = "let makemigrations do the split"
 KEEP_NAME = "Keep the old column or table name by setting db_column or db_table"
@@ -249,7 +250,7 @@ def test_third_party_models_are_not_to_be_edited(books: Books, settings: Any) ->
     books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
     books.add(TRIM_TITLES)
     books.add(migrations.RenameField("Book", "size", "pages"))
-    books.monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
+    set_third_party(books.monkeypatch, lambda label: True)
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0003_step": Stage.POST_DEPLOY}
 
     assert DEPLOY_EARLIER in refusal()

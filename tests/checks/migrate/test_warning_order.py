@@ -10,6 +10,7 @@ from syzygy import Stage
 from tests.support.books import Books
 from tests.support.commands import migrate
 from tests.support.diagnostics import find_diagnostics
+from tests.support.third_party import set_third_party
 
 
 def read_labels_and_migrations(output: str) -> list[tuple[str, str]]:
@@ -31,9 +32,7 @@ def test_warnings_are_ordered_by_check_and_not_by_migration(
     They follow the order of the checks, whatever order the migrations are in.
     """
     settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
-    monkeypatch.setattr(
-        "syzygy.third_party.is_third_party", lambda label: label == "press"
-    )
+    set_third_party(monkeypatch, lambda label: label == "press")
 
     # The old release has five models, one of them in a third-party app.
     key = "id", models.BigAutoField(primary_key=True)

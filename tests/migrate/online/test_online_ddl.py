@@ -56,6 +56,7 @@ from tests.support.postgresql import IS_PSYCOPG2
 from tests.support.processes import wait_until
 from tests.support.schema import schema
 from tests.support.sql import execute
+from tests.support.third_party import set_third_party
 
 pytestmark = pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite has no table locks.")
 
@@ -899,7 +900,7 @@ def test_new_field_can_take_the_old_name_of_a_renamed_one(
     It must not be mistaken for the new field's column, or prevent adding that.
     """
     deploy_large_order_table(books)
-    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
+    set_third_party(monkeypatch, lambda app_label: True)
     again = migrations.AddField("Order", "number", IntegerField(null=True))
     books.add(migrations.RenameField("Order", "number", "amount"), again, name="again")
 

@@ -17,7 +17,7 @@ from django.db.models import (
 )
 from django.db.models.functions import Lower
 
-from syzygy import Stage, third_party
+from syzygy import Stage
 from tests.support.books import Books
 from tests.support.commands import migrate, refusal, run
 from tests.support.diagnostics import find_codes
@@ -33,6 +33,7 @@ from tests.support.planned import migrate_as_planned
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query
+from tests.support.third_party import set_third_party
 
 pytestmark = only_mysql
 
@@ -576,7 +577,7 @@ def test_gap_in_a_third_party_app_is_refused_until_a_setting_accepts_it(
         migrations.AddConstraint("book", unique("title", "pages", name="new")),
     )
     settings.MIGRATION_STAGES_FALLBACK = {"shop": "pre_deploy"}
-    books.monkeypatch.setattr(third_party, "is_third_party", lambda app_label: True)
+    set_third_party(books.monkeypatch, lambda app_label: True)
 
     assert '"shop.0002_step": ["constraint-gap"],' in refusal()
 

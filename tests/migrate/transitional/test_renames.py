@@ -28,6 +28,7 @@ from tests.support.project import Project
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema, snapshot
 from tests.support.sql import applied, column, execute
+from tests.support.third_party import set_third_party
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +39,7 @@ def _few_apps(settings: Any, database: None) -> None:
 @pytest.fixture
 def as_third_party_app(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat every app as a third-party app."""
-    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda app_label: True)
+    set_third_party(monkeypatch, lambda app_label: True)
 
 
 def assert_no_temporary_changes() -> None:

@@ -17,6 +17,7 @@ from tests.support.commands import migrate, refusal, roll_out, run
 from tests.support.fields import char
 from tests.support.rollbacks import without
 from tests.support.sql import applied, column
+from tests.support.third_party import set_third_party
 
 
 def deploy_book_and_shelf(books: Books, *, managed: bool) -> None:
@@ -78,7 +79,7 @@ def test_column_stays_if_its_field_is_removed_after_the_model_is_unmanaged(
 def test_column_stays_if_a_package_removes_its_field_in_a_file_that_is_split(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
+    set_third_party(monkeypatch, lambda label: True)
     deploy_book_and_shelf(books, managed=True)
     books.add(
         migrations.AddField("Shelf", "size", IntegerField(null=True)),

@@ -18,6 +18,7 @@ from tests.support.marks import only_mysql, only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query
+from tests.support.third_party import set_third_party
 
 ADD_PAGES = AddField("Book", "pages", IntegerField(null=True))
 REMOVE_PAGES = RemoveField("Book", "pages")
@@ -279,7 +280,7 @@ def test_advised_override_keeps_a_third_party_apps_values(
     books.deploy()
     books.add(ADD_PAGES)
     books.add(REBUILD_PAGES, name="rebuild")
-    books.monkeypatch.setattr("syzygy.third_party.is_third_party", lambda label: True)
+    set_third_party(books.monkeypatch, lambda label: True)
     message = read_refusal()
     assert "Stop the old release, and migrate without --pre-deploy" in message
     assert '"shop.0003_rebuild": Stage.PRE_DEPLOY' in message
