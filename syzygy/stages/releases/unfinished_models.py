@@ -24,7 +24,7 @@ from syzygy.analysis.operation_info import (
 
 # How many files before a migration the same run of makemigrations may have written.
 # Django can cut an app's changes more than once, and each piece may be split by stage.
-MAX_FILES_BEFORE = 5
+_MAX_FILES_BEFORE = 5
 
 
 def find_files_written_with(
@@ -38,7 +38,7 @@ def find_files_written_with(
     files: list[Migration] = []
     if not _find_finishable_models(migration):
         return files
-    while _may_continue_run(migration) and len(files) < MAX_FILES_BEFORE:
+    while _may_continue_run(migration) and len(files) < _MAX_FILES_BEFORE:
         parents = graph.node_map[migration.app_label, migration.name].parents
         keys = [node.key for node in parents if node.key[0] == migration.app_label]
         if len(keys) != 1:  # This is the app's first migration, or a merge.
