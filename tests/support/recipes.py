@@ -223,11 +223,11 @@ class RecipeDeployment:
             self.project.forget("shop", name)
         self.write_files(bodies)
 
-    def begin_rollout(self) -> None:
-        self.take_turns(self.old, self.new, "--pre-deploy")
+    def begin_rollout(self, *options: str) -> None:
+        self.take_turns(self.old, self.new, "--pre-deploy", *options)
 
-    def roll_out(self) -> None:
-        self.begin_rollout()
+    def roll_out(self, *options: str) -> None:
+        self.begin_rollout(*options)
         self.finish(self.new)
 
     def begin_rollback(self) -> None:

@@ -18,7 +18,13 @@ from django.db import migrations, models
 
 from syzygy import Stage
 from tests.support.books import Books
-from tests.support.commands import is_undeployed, migrate, read_status, roll_out
+from tests.support.commands import (
+    is_undeployed,
+    migrate,
+    migrate_unrestored,
+    read_status,
+    roll_out,
+)
 from tests.support.fields import char
 from tests.support.rollbacks import read_next_command
 from tests.support.schema import schema
@@ -101,7 +107,7 @@ def roll_back_with_leftovers(books: Books, target: list[str]) -> None:
     roll_out()
     execute("UPDATE shop_book SET code = NULL")
     migrate("--pre-deploy", *target)
-    migrate(*target)
+    migrate_unrestored(*target)
     assert read_status()["temporary"]
     execute("UPDATE shop_book SET code = 'c'")
 

@@ -652,7 +652,7 @@ def test_killed_conversion_resumes_and_converts_no_row_twice(project: Project) -
     prices = [*range(1, 101), *range(100, 200), *range(199, 249)]
     assert values(both.old, "price") == prices
 
-    run_killed(project, *target)
+    run_killed(project, *target, "--accept-loss", "shop.0002_by_hand")
     migrate("--rollback-to", old_release(1))
     assert snapshot() == both.before
     assert values(both.old, "price") == prices

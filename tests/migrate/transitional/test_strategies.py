@@ -18,8 +18,9 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
+from syzygy.diagnostics import DiagnosedError
 from tests.support.changes import BASE, CHANGES, PAIRS, ReleaseChange, develop
-from tests.support.commands import migrate
+from tests.support.commands import migrate, read_status
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
@@ -253,7 +254,13 @@ def test_both_releases_work_during_a_rollout_and_its_rollback(
 
     migrate("--pre-deploy", *rollback)
     read_and_write_with(deployment.old, deployment.new)
-    migrate(*rollback)  # This succeeds even if rows violate a restored constraint.
+    try:
+        migrate(*rollback)
+    except DiagnosedError as error:  # Rows violate a restored constraint.
+        names = [diagnostic.name for diagnostic in error.diagnostics]
+    else:
+        names = []
+    assert names == ["schema-not-restored"] * bool(read_status()["temporary"])
 
     # Without those rows, running it again restores the remaining constraints.
     with connection.constraint_checks_disabled(), transaction.atomic():
