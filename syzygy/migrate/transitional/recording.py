@@ -22,8 +22,8 @@ from syzygy.database.journal.tables import Journal
 from syzygy.migrate.transitional.translation import (
     TemporaryChange,
     TemporaryChanges,
-    find_earlier_place,
-    find_element,
+    find_earlier_places,
+    find_elements,
 )
 
 
@@ -78,11 +78,9 @@ def with_origins(
     later_models = advance(models, migration)
     later_keys = ending_keys if is_backward else new_keys
     changes = dict(after)
-    for later_key in later_keys:
-        element = find_element(later_models, later_key)
-        if element is None:
-            continue
-        earlier_key = find_earlier_place(later_key, element, migration, before=models)
+    elements = find_elements(later_models, later_keys)
+    places = find_earlier_places(elements, migration, before=models)
+    for later_key, earlier_key in places.items():
         if is_backward:
             origin, key = later_key, earlier_key
         else:

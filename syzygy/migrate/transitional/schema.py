@@ -32,7 +32,7 @@ from syzygy.migrate.transitional.elements import (
 from syzygy.migrate.transitional.translation import (
     TemporaryChanges,
     build_elements,
-    find_earlier_place,
+    find_earlier_places,
     find_element,
     find_elements,
     find_temporary_changes,
@@ -101,8 +101,10 @@ class TransitionalSchema:
         earlier = schema_class(self.journal, models, self.known_defaults)
         infos = analyze(migration.operations, migration.app_label)
         added = {info.added for info in infos}
+        elements = {entry.key: key for key, entry in self.entries}
+        places = find_earlier_places(elements, migration, before=models)
         placed = [
-            (find_earlier_place(entry.key, key, migration, before=models), entry)
+            (places[entry.key], entry)
             for key, entry in self.entries
             # Any earlier column with an added field's name is a different column.
             if (key.model, key.name) not in added
