@@ -292,8 +292,7 @@ def _find_rounding(
 
 
 def _describe_rounding(conversion: Conversion) -> Iterator[str]:
-    table, forwards = conversion.table, conversion.forwards
-    reverse = replace(conversion, forwards=conversion.backwards, backwards=forwards)
+    table, reverse = conversion.table, conversion.reverse()
     # If an expression fails for a row, the rollback stops there with its own error.
     with suppress(DataError):
         for loss in conversion_trials.find_losses(reverse, is_converted=False):
