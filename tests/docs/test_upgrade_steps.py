@@ -281,14 +281,13 @@ def test_quorum_meets_with_another_cache_alias_and_a_smaller_size(
         "LOCATION": f"redis://127.0.0.1:{port}",
     }
     herd = {**redis, "OPTIONS": {"CLIENT_CLASS": "django_redis.client.HerdClient"}}
-    plain = {**redis, "KEY_PREFIX": "quorum"}
 
     def start(option: str, alias: str) -> Any:
         backend = "syzygy.quorum.backends.cache.CacheQuorum"
         return two_clusters.start(
             option,
             "--quorum-timeout=30",
-            CACHES={"default": herd, "plain": plain},
+            CACHES={"default": herd, "plain": redis},
             MIGRATION_QUORUM_BACKEND={"backend": backend, "alias": alias},
         )
 
@@ -342,7 +341,7 @@ def test_quorum_option_and_exception_replace_the_quorum_functions(
 ) -> None:
     """One of two clusters runs a migration that fails, and the other hears of it."""
     with pytest.raises(ImportError):
-        from syzygy.quorum import join_quorum  # type: ignore[attr-defined] # noqa: F401
+        from syzygy.quorum import join_quorum  # noqa: F401
     assert not hasattr(syzygy.exceptions, "QuorumDisolved")
     books.deploy("'Emma', -1", pages=IntegerField())
     books.add(migrations.RunSQL("DELETE FROM missing", ""), stage=Stage.POST_DEPLOY)

@@ -380,6 +380,17 @@ def test_marker_in_a_comment_or_in_the_diff_does_not_skip_the_check(
 
 
 @pytest.mark.slow
+def test_marker_counts_in_a_message_option_that_starts_like_a_comment(
+    unsafe_change: Project,
+) -> None:
+    message = "#123 Rename [allow-unsafe-migrations]"
+
+    allowed = commit_in_editor(unsafe_change, "", "--message", message)
+
+    assert allowed.returncode == 0, allowed.stderr
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["LITERAL", "GLOB", "NOGLOB"])
 def test_pathspec_style_does_not_skip_the_check(
     unsafe_change: Project, style: str
@@ -433,7 +444,13 @@ def test_interpreter_is_not_mistaken_for_a_shell(
 
 @pytest.mark.parametrize(
     "shebang",
-    ["#! /bin/sh", "#!/usr/bin/env -S bash -e", "#!/bin/busybox ash", "#!/bin/zsh"],
+    [
+        "#! /bin/sh",
+        "#!/usr/bin/env -S bash -e",
+        "#!/bin/busybox ash",
+        "#!/bin/zsh",
+        "#!C:/Git/usr/bin/sh.exe",
+    ],
 )
 def test_shells_are_recognized(repository: Project, shebang: str) -> None:
     Path(".git/hooks/commit-msg").write_text(f"{shebang}\n")

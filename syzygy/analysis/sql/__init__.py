@@ -2,5 +2,5 @@
 
 Start with ``text.py``, which splits a script into statements and finds its strings and
 tables. ``actions.py``, ``locks.py``, and ``transactions.py`` then match regular
-expressions against those statements.
+expressions against those statements. ``sets.py`` compares expressions.
 """

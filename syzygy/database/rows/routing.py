@@ -61,7 +61,9 @@ class _BatchRouter:
             return None
         writes = _find_alias(router.db_for_write, model, **hints)
         if not router.allow_migrate_model(self.alias, model):
-            if writes and router.allow_migrate_model(writes, model):
+            reads = _find_alias(self.project_routers.db_for_read, model, **hints)
+            is_migrated = writes and router.allow_migrate_model(writes, model)
+            if is_migrated or writes == reads:
                 return writes
             return self._find_reads(model, **hints)
         if writes and self.batch.writes:

@@ -24,12 +24,14 @@ SKIP_MARKER = "[allow-unsafe-migrations]"
 # - commits that don't touch a Python file, which can't change a model or a migration.
 # The marker only counts if the author typed it, so it's not looked for in comments, in
 # the diff below the scissors line, or in the lines that come from the commit template.
+# Without an editor, git sets GIT_EDITOR to ":", and the message has no comments.
 # The script avoids pathspecs, whose meaning depends on how git was called, and the long
 # options that BusyBox lacks.
 SCRIPT = r"""if git rev-parse --quiet --verify HEAD >/dev/null &&
     ! git rev-parse --quiet --verify MERGE_HEAD >/dev/null &&
     git diff-index --cached --name-only HEAD -- | grep -E '\.py"?$' >/dev/null &&
-    ! sed '/ -* >8 -*$/q' "$1" | git stripspace --strip-comments |
+    ! sed '/ -* >8 -*$/q' "$1" |
+        if [ "${{GIT_EDITOR-}}" = : ]; then git stripspace; else git stripspace -s; fi |
         grep -aF '{marker}' | grep -qvxF -e "$(
             git stripspace <"$(git config --path commit.template || echo /dev/null)"
         )"
@@ -41,7 +43,7 @@ then
 fi
 """
 # Matches the first line of a script for a POSIX shell.
-SHELL_SHEBANG = re.compile(r"#!.*[/ ](a|ba|da|k|mk|z)?sh(\s|$)")
+SHELL_SHEBANG = re.compile(r"#!.*[/ ](a|ba|da|k|mk|z)?sh(\.exe)?(\s|$)")
 EXECUTABLE = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
 
 

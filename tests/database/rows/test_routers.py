@@ -338,6 +338,21 @@ def test_read_only_model_is_read_from_the_primary_of_a_mirror(
     assert column("note") == ["default default", "default default"]
 
 
+def test_model_is_read_where_it_is_written_even_if_tests_mirror_that_database(
+    books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another system owns the shelves, so no database migrates them."""
+    router: Any = Router({"shelf": "other"}, {"shelf": "other"})
+    router.allow_migrate = lambda *args, model_name="", **hints: model_name != "shelf"
+    settings.DATABASE_ROUTERS = [router]
+    monkeypatch.setitem(connections.settings["other"]["TEST"], "MIRROR", "default")
+    books.add(migrations.RunPython(loop_over_migrated_database), atomic=False)
+
+    migrate()
+
+    assert column("note") == ["other other", "other other"]
+
+
 def test_read_only_model_that_may_be_on_a_second_replica_is_refused(
     books: Books, settings: Any
 ) -> None:

@@ -26,6 +26,7 @@ def refuse_changed_conversion(
     ]
     if not entries:
         return
+    selected = {get_key(migration) for migration in schedule.selected}
     for migration in schedule.selected:
         bound = [
             operation.bind(connection, app_label, schema.models)
@@ -33,6 +34,9 @@ def refuse_changed_conversion(
         ]
         conversions = [conversion for conversion in bound if conversion]
         for conversion in conversions:
+            own = conversion.find_entry(schema.journal)
+            if own and own.owner in selected - {get_key(migration)}:
+                continue  # An earlier migration converts between the same columns.
             conversion.require_same_expressions(conversion.forwards)
             if stage is Stage.PRE_DEPLOY:  # After that, nothing reads the old fields.
                 conversion.require_same_expressions(conversion.backwards)

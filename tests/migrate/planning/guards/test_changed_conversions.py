@@ -5,11 +5,13 @@ from typing import Any
 import pytest
 from django.db import migrations
 from django.db.models import Case, F, IntegerField, When
+from django.db.models.functions import Cast
 
 from syzygy.operations import ConvertFields
 from tests.support.books import Books
 from tests.support.commands import migrate, run
 from tests.support.diagnostics import refused_with
+from tests.support.fields import char
 from tests.support.marks import both_pipelines
 from tests.support.rollbacks import old_release
 from tests.support.sql import applied, column, execute, find_sync_triggers
@@ -103,6 +105,83 @@ def test_order_of_a_set_is_no_change(books: Books) -> None:
     migrate()
 
     assert column("rate") == [0]
+
+
+def look_in_list(titles: list[str]) -> Case:
+    return Case(When(title__in=titles, then=4))
+
+
+def look_up_each(titles: list[str]) -> Case:
+    return Case(*[When(title=title, then=len(title)) for title in titles])
+
+
+def deploy_rate(books: Books, deployed: Case, corrected: Case) -> None:
+    """Start to compute ``rate`` with one expression, and write another in its place."""
+
+    def replace_fields(rate: Case) -> list[Any]:
+        backwards = {"tax": F("rate"), "title": Cast("rate", char())}
+        return [
+            migrations.AddField("Book", "rate", IntegerField(null=True)),
+            ConvertFields("Book", {"rate": rate}, backwards),
+            migrations.RemoveField("Book", "tax"),
+            migrations.RemoveField("Book", "title"),
+        ]
+
+    migrate()
+    books.add(*replace_fields(deployed), ignore="lossy-conversion")
+    migrate("--pre-deploy")
+    books.correct(*replace_fields(corrected), ignore="lossy-conversion")
+
+
+@pytest.mark.parametrize("build", [look_in_list, look_up_each])
+def test_order_of_a_set_of_strings_is_no_change(books: Books, build: Any) -> None:
+    titles = ["Emma", "n/a (old)", "Kim, too", "It's THE END", "C:\\Books"]
+    deploy_rate(books, build(titles), build(titles[::-1]))
+
+    migrate("--pre-deploy")
+    migrate()
+
+    assert column("rate") == [4]
+
+
+@pytest.mark.parametrize(
+    ("deployed", "corrected"),
+    [
+        (
+            Case(When(tax=0, then=1), When(tax=7, then=2)),
+            Case(When(tax=0, then=2), When(tax=7, then=1)),
+        ),
+        (
+            Case(When(tax__lt=9, then=1), When(tax__lt=5, then=2)),
+            Case(When(tax__lt=5, then=2), When(tax__lt=9, then=1)),
+        ),
+        (
+            Case(When(tax=0, then=1), When(title="Emma", then=2)),
+            Case(When(title="Emma", then=2), When(tax=0, then=1)),
+        ),
+    ],
+    ids=["results", "ranges", "columns"],
+)
+def test_order_that_changes_the_result_is_refused(
+    books: Books, deployed: Case, corrected: Case
+) -> None:
+    deploy_rate(books, deployed, corrected)
+
+    with refused_with("changed-conversion"):
+        migrate("--pre-deploy")
+    assert column("rate") == [1]
+
+
+def test_later_conversion_of_the_same_columns_is_no_change(books: Books) -> None:
+    books.add(
+        migrations.AddField("Book", "price", IntegerField(null=True)),
+        ConvertFields("Book", {"price": F("cents") * 2}, {"cents": F("price") / 2}),
+        migrations.RemoveField("Book", "cents"),
+    )
+
+    migrate()
+
+    assert column("price") == [100]
 
 
 def test_plan_is_refused_too(books: Books) -> None:
