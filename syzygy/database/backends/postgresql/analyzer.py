@@ -167,13 +167,11 @@ def find_named_tables(backend: Backend, script: SQL) -> set[str]:
     These are the tables that :func:`analyze` may report for the script's statements.
     """
     # Long scripts tend to repeat the same few tables, so look at each name only once.
-    statements_by_target = {item.table: item for item in parse(script, "postgresql")}
+    targets = {statement.table for statement in parse(script, "postgresql")}
     referenced = find_captures(script, _REFERENCED_TABLE, "postgresql")
     tables = {unquote(table) for table in referenced}
     tables.update(find_targets_of_dropped_keys(backend, script))
-    for parsed in statements_by_target.values():
-        statement = Statement(parsed.sql, vendor="postgresql")
-        tables.add(_resolve_table(backend, statement, Forecast()).table)
+    tables.update(unquote(_look_up(backend, target) or target) for target in targets)
     return tables - {""}
 
 
@@ -190,14 +188,19 @@ def _resolve_table(
 ) -> Statement:
     """Return the statement with its table name normalized to match ``db_table``."""
     target = find_table(statement.sql, "postgresql")
-    if not target or "`" in target:
-        return statement
     if target not in forecast.resolved_tables:
-        forecast.resolved_tables[target] = backend.query_value(_RESOLVE_TABLE, target)
+        forecast.resolved_tables[target] = _look_up(backend, target)
     table = forecast.resolved_tables[target]
     if not table:
         return statement
     return replace(statement, placeholders={"table": table})
+
+
+def _look_up(backend: Backend, target: str) -> str:
+    """Return the table that a name in SQL refers to, or "" if there's none."""
+    if not target or "`" in target:
+        return ""
+    return backend.query_value(_RESOLVE_TABLE, target) or ""
 
 
 def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
