@@ -248,9 +248,14 @@ def test_third_party_fields_and_triggers_survive_a_deployment_and_its_rollback(
 
     def develop(release: str) -> None:
         shop.write("shop/models.py", THIRD_PARTY_MODELS.replace("old", release))
-        # None of the similar fields was renamed.
-        output, status = shop.run("yes n | python manage.py makemigrations shop")
-        assert status == 0, output
+        # Answer that none of the similar fields was renamed.
+        (shop.folder / f"make_{release}.py").write_text(
+            "import builtins\n"
+            "from django.core.management import call_command\n"
+            "builtins.input = lambda *prompt: 'n'\n"
+            "call_command('makemigrations', 'shop')\n"
+        )
+        succeed(shop, f"shell -c 'import make_{release}'")
 
     develop("old")
     succeed(shop, "migrate")
@@ -258,6 +263,9 @@ def test_third_party_fields_and_triggers_survive_a_deployment_and_its_rollback(
     old = json.loads(succeed(shop, "migrate --status --format json"))["release"]["name"]
 
     develop("fresh")
+    # Each release's tags are in a table of its own, so the other one misses them.
+    [addition] = shop.folder.glob("shop/migrations/*_link_fresh_*.py")
+    addition.write_text(f"{addition.read_text()}# syzygy: ignore[one-column]\n")
     succeed(shop, "rehearse")
     succeed(shop, "migrate --pre-deploy")
     assert_releases_work("old", "fresh")
