@@ -12,9 +12,8 @@ its limit.
 does with django-pgtrigger or an untested version of Django. In that case, only the new
 database and the client's wait have limits.
 
-Two of the limits allow for variation between runs. Migrating a new database took 0.24
-to 0.27 times as long as with Django. With nothing to apply, it took 1.04 to 1.28 times
-as long (1.13 times as many instructions), mostly because of importing Syzygy's modules.
+The limits allow for variation between runs. With nothing to apply, most of Syzygy's
+extra time goes to importing its modules.
 
 A quarter of the deployment's time goes to the previews that look for long locks before
 the first step, since they plan every step an extra time. Their results can't be reused,
