@@ -1,7 +1,7 @@
 version: 2
 build:
   os: ubuntu-24.04
-  tools: {python: "3.13"}
+  tools: {python: "3.15"}
   jobs:
     install:
       - pip install --upgrade pip

@@ -1,7 +1,5 @@
 """Reading the settings, and reporting invalid values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -8,8 +8,6 @@ with Syzygy and with plain Django. The exit status is 0 if no request failed wit
 Syzygy, and some did without.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,7 @@
 """List the database tables and columns behind the models in a project state."""
 
 from collections.abc import Iterable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
@@ -25,7 +25,7 @@ class ColumnOrTable(NamedTuple):
         return f"{self.table}.{self.column}"
 
 
-Names: TypeAlias = set[ColumnOrTable]
+type Names = set[ColumnOrTable]
 
 
 def describe_names(names: Iterable[ColumnOrTable]) -> str:

@@ -26,9 +26,9 @@ class _WithOptions(Field):
     """A mixin for a field whose options were set without calling its constructor."""
 
     # A copy of the field from before it was added to a model.
-    unbound: "_WithOptions | None" = None
+    unbound: _WithOptions | None = None
 
-    def clone(self) -> "_WithOptions":
+    def clone(self) -> _WithOptions:
         """Return a copy that isn't attached to a model.
 
         Unlike Django's ``clone()``, don't call the constructor, which may lose options.

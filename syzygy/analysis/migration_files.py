@@ -110,11 +110,7 @@ def read_source(module_name: str) -> bytes:
 
 
 def read_file(path: str, loader: object) -> bytes:
-    """Return a source file that ``loader`` imported, or ``b""`` if it's unavailable.
-
-    ``linecache`` and ``inspect`` reject some files that Python imports, such as one
-    with a comment that isn't UTF-8. ``ast.parse()`` accepts their bytes.
-    """
+    """Return a source file that ``loader`` imported, or ``b""`` if it's unavailable."""
     if path.endswith(".pyc"):
         return b""
     try:

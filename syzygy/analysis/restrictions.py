@@ -9,7 +9,7 @@ only adds a constraint, and rejects the deployment otherwise.
 from collections import defaultdict
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TypeAlias, cast
+from typing import cast
 
 from django.db.migrations import operations as ops
 from django.db.migrations.state import ProjectState
@@ -28,7 +28,7 @@ from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
 
 # The entries of unique_together, each a tuple of field names.
-UniqueSets: TypeAlias = set[tuple[str, ...]]
+type UniqueSets = set[tuple[str, ...]]
 
 
 class Restriction(Enum):
@@ -64,9 +64,9 @@ def get_unique_sets(unique_together: UniqueSets | None) -> UniqueSets:
 
 
 # Maps each operation that altered a field to the restrictions it added.
-_FieldHistory: TypeAlias = dict[OperationInfo, set[Restriction]]
+type _FieldHistory = dict[OperationInfo, set[Restriction]]
 # Maps each operation that altered unique_together to the entries it added.
-_UniqueHistory: TypeAlias = dict[OperationInfo, UniqueSets]
+type _UniqueHistory = dict[OperationInfo, UniqueSets]
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass, replace
 from enum import StrEnum
 from textwrap import indent
-from typing import TypeAlias
 
 from syzygy.diagnostics.codes import HEADLINES, get_rule_headline
 
@@ -24,12 +23,12 @@ class Paragraph:
     text: str = ""
     _: KW_ONLY
     # Items are printed as a bulleted list, and steps as a numbered list.
-    items: "Prose" = ()
-    steps: "Prose" = ()
+    items: Prose = ()
+    steps: Prose = ()
     # Code is never wrapped.
     code: str = ""
 
-    def get_entries(self) -> Iterator[tuple[str, "Paragraph"]]:
+    def get_entries(self) -> Iterator[tuple[str, Paragraph]]:
         """Yield a (bullet or number, paragraph) pair for each item and step."""
         for item in get_paragraphs(self.items):
             yield "- ", item
@@ -38,7 +37,7 @@ class Paragraph:
 
 
 # Any number of paragraphs. A string counts as one plain paragraph unless it's empty.
-Prose: TypeAlias = str | Paragraph | tuple["Prose", ...]
+type Prose = str | Paragraph | tuple["Prose", ...]
 
 
 def get_paragraphs(prose: Prose) -> tuple[Paragraph, ...]:

@@ -56,7 +56,7 @@ class Job:
     position: int
     operation: Backfill
     # The pending backfills that run before this job. It may read the values they set.
-    earlier: "tuple[Job, ...]"
+    earlier: tuple[Job, ...]
 
     @property
     def model(self) -> ModelKey:
@@ -68,7 +68,7 @@ class Job:
         """The project state just before the migration."""
         return self.loader.project_state(get_key(self.migration), at_end=False)
 
-    def find_rows(self) -> "Rows | None":
+    def find_rows(self) -> Rows | None:
         """Return the rows that still need backfilling, or ``None`` if none do."""
         connection = self.loader.journal.connection
         app_label = self.migration.app_label

@@ -6,7 +6,7 @@ import math
 import uuid
 from collections.abc import Callable
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from django.conf import settings
 from django.core import validators
@@ -24,7 +24,7 @@ __all__ = ["register_values"]
 
 # A function that takes a field and a number and returns a value. The field is typed as
 # Any because each function expects a different Field subclass.
-ValueMaker: TypeAlias = Callable[[Any, int], object]
+type ValueMaker = Callable[[Any, int], object]
 
 # The text length or number of decimal digits to use if the field doesn't set a limit.
 DEFAULT_SIZE = 9
@@ -193,12 +193,12 @@ def _make_json(field: JSONField, number: int) -> object:
     return field.from_db_value(text, Value(text), connection)
 
 
-def _make_array(field: "ArrayField", number: int) -> list[object]:
+def _make_array(field: ArrayField, number: int) -> list[object]:
     item = value_for(field.base_field, number)
     return [item] * (get_size(field, "size") or 1)
 
 
-def _make_range(field: "RangeField[Any]", number: int) -> object:
+def _make_range(field: RangeField[Any], number: int) -> object:
     # base_field is declared as a class, but RangeField.__init__() instantiates it.
     base_field = cast("Field", field.base_field)
     start = 10 * number
@@ -207,7 +207,7 @@ def _make_range(field: "RangeField[Any]", number: int) -> object:
     return field.range_type(lower, upper, "[)")
 
 
-def _make_geometry(field: "GeometryField[Any, Any]", number: int) -> str:
+def _make_geometry(field: GeometryField[Any, Any], number: int) -> str:
     # Keep the coordinates small enough to be valid in any coordinate system.
     x = number % 1_000_000 / 100_000
     height = " 0" if field.dim > 2 else ""
@@ -217,7 +217,7 @@ def _make_geometry(field: "GeometryField[Any, Any]", number: int) -> str:
     )
 
 
-def _make_raster(field: "RasterField[Any, Any]", number: int) -> dict[str, object]:
+def _make_raster(field: RasterField[Any, Any], number: int) -> dict[str, object]:
     bands = [{"data": [number]}]
     return {"srid": field.srid, "width": 1, "height": 1, "bands": bands}
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 __all__ = ["Command"]
 
 
-def get_connection(alias: str) -> "DatabaseWrapper":
+def get_connection(alias: str) -> DatabaseWrapper:
     """Return the connection for ``alias``, typed as a django-tenants connection."""
     return connections[alias]
 

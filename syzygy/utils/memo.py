@@ -9,12 +9,9 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from typing import TypeVar, TypeVarTuple, cast
+from typing import cast
 
 from django.db.migrations import Migration
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 # Caps memory use when the tenants are in many different states.
 _CAPACITY = 50
@@ -35,7 +32,7 @@ def remembering() -> Iterator[None]:
         _results.reset(token)
 
 
-def recall(key: Hashable, compute: Callable[[], T]) -> T:
+def recall[T](key: Hashable, compute: Callable[[], T]) -> T:
     """Return the cached result for ``key``, calling ``compute`` if there isn't one.
 
     The key must cover everything that the result depends on. Exceptions aren't cached.
@@ -60,7 +57,7 @@ def identify(migrations: Iterable[Migration]) -> Hashable:
     return tuple((str(migration), *migration.operations) for migration in migrations)
 
 
-def by_identity(function: Callable[[*Ts], T]) -> Callable[[*Ts], T]:
+def by_identity[*Ts, T](function: Callable[[*Ts], T]) -> Callable[[*Ts], T]:
     """Cache a function of objects that never change, such as the fields of a state.
 
     ``functools.cache`` won't do, because a field is equal to its altered copies.

@@ -3,8 +3,6 @@
 These tests set ``db_table`` and ``db_column``, so their renames don't run any SQL.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 from uuid import uuid4
 

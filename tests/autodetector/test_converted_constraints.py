@@ -1,7 +1,5 @@
 """A DateField becomes a DateTimeField, and its index or constraint is removed."""
 
-from __future__ import annotations
-
 from datetime import date
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Which file ``makemigrations`` picks for an operation that doesn't need a stage."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

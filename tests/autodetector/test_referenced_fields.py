@@ -1,7 +1,5 @@
 """``makemigrations`` converts a field unless something really refers to it."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

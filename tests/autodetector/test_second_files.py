@@ -3,8 +3,6 @@
 It does that when two apps each gain a model that refers to the other app.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

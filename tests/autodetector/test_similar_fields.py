@@ -1,7 +1,5 @@
 """``makemigrations`` asks whether a removed field was renamed to a similar new one."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -5,8 +5,6 @@ of it, pass "syzygy" or "plain", and "idle" or "long" (which adds a long transac
 On PostgreSQL, pass "partitioned" to give the large table ten partitions.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """A declared stage accepts the risk of breaking a release, but not of losing data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

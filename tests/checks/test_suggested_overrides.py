@@ -1,7 +1,5 @@
 """If you accept an offer to override an error, it only costs what the offer says."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Any

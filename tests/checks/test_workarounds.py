@@ -1,7 +1,5 @@
 """If you accept that a release will break, one message has all the edits to make."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

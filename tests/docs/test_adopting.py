@@ -1,7 +1,5 @@
 """Follow the instructions in ``docs/adopting.rst``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from textwrap import dedent
 

@@ -1,7 +1,5 @@
 """The repairs that ``docs/upgrading.rst`` recommends work as written."""
 
-from __future__ import annotations
-
 from contextlib import redirect_stdout
 from io import StringIO
 

@@ -2,8 +2,6 @@
 ``docs/upgrading.rst`` describes.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import pytest

@@ -4,8 +4,6 @@ Each test starts from the example shop in ``docs/examples/shop``, which has cust
 and 2 and products 1 (a lamp) and 2 (a chair).
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

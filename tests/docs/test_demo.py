@@ -1,7 +1,5 @@
 """Run the demo in ``docs/demo``."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -16,8 +16,6 @@ starts is called a story. Its code blocks are handled as follows:
 The README doesn't show all of its setup, so ``test_readme.py`` runs its examples.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

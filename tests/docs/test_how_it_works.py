@@ -1,7 +1,5 @@
 """Check the SQL, journal rows and paths in ``docs/how-it-works.rst``."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

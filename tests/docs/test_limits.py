@@ -1,7 +1,5 @@
 """The limits in ``docs/limits.rst``, and the losses that users accept, are real."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import closing, suppress
 from typing import Any

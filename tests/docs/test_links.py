@@ -3,8 +3,6 @@
 Sphinx doesn't check these links, because they're plain URLs rather than references.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

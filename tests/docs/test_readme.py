@@ -3,8 +3,6 @@
 The README leaves out most of its setup, so each test supplies what one section needs.
 """
 
-from __future__ import annotations
-
 import doctest
 import os
 import re

@@ -1,7 +1,5 @@
 """Check the table of operations at the top of ``stages.rst`` against the rules."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -4,8 +4,6 @@ Each test meets a break, follows the step, and looks at the result. The steps th
 aren't here are followed by the tests of the check or command that they're about.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """How errors and warnings are laid out in a log and in a terminal."""
 
-from __future__ import annotations
-
 import re
 from io import StringIO
 from typing import Any

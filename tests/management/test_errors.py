@@ -1,7 +1,5 @@
 """Commands report an error's real cause, and never destroy anything silently."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

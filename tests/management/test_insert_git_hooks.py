@@ -1,7 +1,5 @@
 """``insert_git_hooks`` installs a hook that checks the migrations in each commit."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The JSON output tells a pipeline everything that the text tells a person."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Kill ``migrate`` with SIGKILL in the middle of each step, and then rerun it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import django

@@ -1,7 +1,5 @@
 """``migrate`` refuses to run with another executor, which would ignore the stages."""
 
-from __future__ import annotations
-
 from io import StringIO
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What ``migrate`` prints for a large release: the plan, progress, and last lines."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The stage and the reason that ``migrate --plan`` shows under each operation."""
 
-from __future__ import annotations
-
 import re
 
 from django.db import migrations

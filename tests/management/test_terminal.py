@@ -1,7 +1,5 @@
 """What commands print to a terminal, or to a stream that can't encode a character."""
 
-from __future__ import annotations
-
 import re
 from io import BytesIO, TextIOWrapper
 

@@ -1,7 +1,5 @@
 """``CacheQuorum`` on clustered, replicated, and failing cache servers."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The cluster that ran a failed migration reports it as it would without a quorum."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """How a rehearsal uses its generated rows, and keeps them away from real services."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

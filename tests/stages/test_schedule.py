@@ -4,8 +4,6 @@ These tests don't use a database. Their migrations are built in memory, starting
 0002, and follow a deployed migration 0001 that creates Shelf, Book and a proxy, Novel.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Deploy changes to one model while using it through both releases' managers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -27,8 +27,6 @@ the same migrations as plain Django. With ``disable_syzygy=False``, ``makemigrat
 refuses unsafe changes.
 """
 
-from __future__ import annotations
-
 import importlib
 import uuid
 from collections.abc import Iterator
@@ -1218,7 +1216,9 @@ def follow_ups(first: ReleaseChange) -> Iterator[tuple[str, Step]]:
             and not (len(other.steps) > 1 or isinstance(second, list) or other.refused)
             and second.keys() & step.keys()
             and describe_models(other.old) == describe_models(first.old)
-            and all(map(may_follow, map(step.get, second), second.values()))
+            and all(
+                map(may_follow, map(step.get, second), second.values(), strict=True)
+            )
             # Don't remove a field that a constraint needs, or one that was just made
             # nullable, which docs/limits.rst advises against.
             and not (

@@ -1,7 +1,5 @@
 """Run concurrent ``migrate`` processes on one database, and the servers they need."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Create, empty and drop the databases defined in ``tests.settings``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from django.db import connections

@@ -1,7 +1,5 @@
 """Run the documentation's code blocks against the project in ``docs/examples/shop``."""
 
-from __future__ import annotations
-
 import ast
 import doctest
 import os

@@ -1,7 +1,5 @@
 """Turn the examples that ``check_migrations --explain`` shows into migration files."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

@@ -1,7 +1,5 @@
 """Shorthands for the fields that many tests use."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db.models import (

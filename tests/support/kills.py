@@ -5,8 +5,6 @@ send SIGKILL anywhere else: the server rolls back an open transaction, so dying 
 through one has the same effect as dying just before its commit.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Connect to the test database with different settings or fewer privileges."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 

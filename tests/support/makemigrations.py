@@ -1,7 +1,5 @@
 """Run ``makemigrations`` for models that a test describes."""
 
-from __future__ import annotations
-
 from io import StringIO
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Marks and conditions for the databases and pipelines that a test covers."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import connection
 

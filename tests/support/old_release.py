@@ -10,8 +10,6 @@ the same contents, ``serve`` writes the same rows to both, so they can still be 
 afterward.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A separate database server for tests that change server-wide state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

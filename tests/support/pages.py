@@ -1,7 +1,5 @@
 """Parse the documentation's pages with docutils alone, as GitHub does."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import Any

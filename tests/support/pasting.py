@@ -1,7 +1,5 @@
 """Apply the settings and the edits that a message suggests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from textwrap import dedent, indent

@@ -4,8 +4,6 @@ Importing Django takes longer than most commands do, so a single server process 
 it once and then forks for each command. See ``tests.support.fork_server``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Set up the server's query statistics, which ``migrate --wait`` relies on."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

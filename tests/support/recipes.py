@@ -4,8 +4,6 @@ During a rollout, the old and new releases take turns writing. Each possible seq
 writes gets its own product, and a ledger tracks the value each product should have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto

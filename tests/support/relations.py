@@ -1,7 +1,5 @@
 """Helpers for creating related models in "shop" and tracking when they're rendered."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

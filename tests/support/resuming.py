@@ -1,7 +1,5 @@
 """Parse the error ``migrate`` raises when it can't resume an interrupted migration."""
 
-from __future__ import annotations
-
 import re
 
 _ROW = re.compile(r" ([\d.]+) +(done|partly done|to do|unknown) ")

@@ -8,8 +8,6 @@ script, write::
         create_database("default")
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re
@@ -290,7 +288,7 @@ class Replication:
         """
         try:
             return self.execute(self.replica_port, sql, name) is not None
-        except (OperationalError, ProgrammingError):
+        except OperationalError, ProgrammingError:
             return False
 
     def get_settings(self, port: int, name: str = "") -> dict[str, Any]:

@@ -1,7 +1,5 @@
 """Write ``Book`` migrations as source code."""
 
-from __future__ import annotations
-
 from tests.support.books import Books
 from tests.support.splits import read_files
 

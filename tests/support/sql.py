@@ -1,7 +1,5 @@
 """Read and change the test databases directly, without a command."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import connection, connections

@@ -7,7 +7,7 @@ jobs:
       - uses: actions/checkout@v6
         with: {fetch-depth: 0}
       - uses: actions/setup-python@v6
-        with: {python-version: "3.13"}
+        with: {python-version: "3.15"}
       - run: pip install -r requirements.txt
       - run: python manage.py check_migrations --since origin/main --format github
       - run: >

@@ -1,6 +1,6 @@
 # Copy this to .gitlab-ci.yml.
 check:
-  image: python:3.13
+  image: python:3.15
   rules:
     - if: $CI_PIPELINE_SOURCE == "merge_request_event"
   variables:

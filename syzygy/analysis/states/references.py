@@ -1,7 +1,7 @@
 """Find the models and fields an operation or model refers to, without rendering."""
 
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
@@ -11,7 +11,7 @@ from django.db.migrations.utils import resolve_relation
 from django.db.models import Field
 
 # The app label and the lowercase model name.
-ModelKey: TypeAlias = tuple[str, str]
+type ModelKey = tuple[str, str]
 
 
 def model_key(operation: Operation, app_label: str) -> ModelKey | None:

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from copy import copy, deepcopy
 from functools import cached_property
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 from django.db.migrations import Migration
 from django.db.migrations.state import ModelState, ProjectState, StateApps
@@ -17,7 +17,7 @@ from syzygy.analysis.states.references import (
 from syzygy.utils import internals
 from syzygy.utils.provenance import are_djangos, is_djangos
 
-Models: TypeAlias = dict[ModelKey, ModelState]
+type Models = dict[ModelKey, ModelState]
 
 # The ProjectState attributes that Django and Syzygy set. Any others are third-party.
 _OWN_ATTRIBUTES = {

@@ -67,7 +67,7 @@ class Forecast:
             is_created = trigger["action"] == "CREATE"
             self.triggers[trigger["name"]] = is_created
 
-    def copy(self) -> "Forecast":
+    def copy(self) -> Forecast:
         """Return an independent copy to plan another step with.
 
         ``caveats`` and ``resolved_tables`` start empty, since they're for one step.

@@ -55,7 +55,7 @@ class IndexSwaps:
     # The removals that are overdue right now, and the additions that were made early.
     displaced: set[IndexChange] = field(default_factory=set)
 
-    def copy(self) -> "IndexSwaps":
+    def copy(self) -> IndexSwaps:
         """Return a copy for a run through the migration that only collects its SQL."""
         return IndexSwaps(self.carriers, set(self.displaced))
 

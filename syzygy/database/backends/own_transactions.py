@@ -2,14 +2,12 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import DatabaseError
 
 from syzygy.analysis.sql.transactions import Scope, TransactionControl
 from syzygy.database.backends.base import Backend
-
-T = TypeVar("T")
 
 
 class OwnTransactions:
@@ -40,7 +38,7 @@ class OwnTransactions:
         """Whether the user's SQL has run LOCK TABLES but not yet UNLOCK TABLES."""
         return Scope.TABLE_LOCKS in self._open_scopes
 
-    def track(
+    def track[T](
         self,
         run: Callable[[], T],
         control: TransactionControl,

@@ -41,9 +41,7 @@ class Statement:
     change: TableChange | None = field(default=None, compare=False)
 
     @classmethod
-    def from_template(
-        cls, template: str, placeholders: Mapping[str, str]
-    ) -> "Statement":
+    def from_template(cls, template: str, placeholders: Mapping[str, str]) -> Statement:
         """Return ``template % placeholders`` as a statement without parameters."""
         return cls(
             template % placeholders, template=template, placeholders=placeholders

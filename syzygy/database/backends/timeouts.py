@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
 from threading import Timer
-from typing import Any, TypeVar
+from typing import Any
 
 from django.core.management import CommandError
 from django.db import DatabaseError, InternalError, OperationalError, transaction
@@ -39,8 +39,6 @@ from syzygy.database.backends.own_transactions import OwnTransactions
 from syzygy.stages.recipes import RISK_WITHOUT_LOCK
 from syzygy.utils import internals
 from syzygy.utils.output import say
-
-T = TypeVar("T")
 
 # How long a migration keeps retrying, in seconds.
 GIVE_UP_AFTER = 600
@@ -163,7 +161,7 @@ class LockTimeouts:
                 return 0
         return self._timeout
 
-    def __call__(self, execute: Callable[..., T], query: object, *args: Any) -> T:
+    def __call__[T](self, execute: Callable[..., T], query: object, *args: Any) -> T:
         """Run a statement, applying a lock timeout and retries where appropriate."""
         connection = self.connection
         run: Callable[[], T] = partial(execute, query, *args)
@@ -252,7 +250,7 @@ class LockTimeouts:
         has_committed = any(migration.has_committed for migration in self._migrations)
         return has_committed and self.locks.has_left_transaction()
 
-    def _run_as_written(
+    def _run_as_written[T](
         self,
         run: Callable[[], T],
         sql: str,
@@ -292,7 +290,7 @@ class LockTimeouts:
             # savepoint so that it doesn't try to release it later.
             internals.forget_savepoints(self.connection)
 
-    def _watch(self, execute: Callable[[], T], sql: str) -> Callable[[], T]:
+    def _watch[T](self, execute: Callable[[], T], sql: str) -> Callable[[], T]:
         """Wrap ``execute`` so that it warns if the statement is slow.
 
         In a transaction, the wrapper may also set an idle timeout. The server then ends
@@ -320,7 +318,7 @@ class LockTimeouts:
             return False
         return bool(self._migrations[-1].started_code)
 
-    def _retry_in_transaction_of_code(self, run: Callable[[], T]) -> T:
+    def _retry_in_transaction_of_code[T](self, run: Callable[[], T]) -> T:
         """Call ``run`` with a lock timeout in a transaction opened by project code."""
         # The transaction holds its locks between retries, which may block clients. Mark
         # the migration as atomic during this call, so that _may_keep_waiting() applies
@@ -331,7 +329,7 @@ class LockTimeouts:
         finally:
             self._migrations.pop()
 
-    def _retry_statement(self, run: Callable[[], T]) -> T:
+    def _retry_statement[T](self, run: Callable[[], T]) -> T:
         """Call ``run`` with a lock timeout, for a statement that autocommits."""
         if self.locks.timeout_needs_transaction:
             try:
@@ -360,13 +358,13 @@ class LockTimeouts:
                 return migration
         return None
 
-    def _limit_without_transaction(self, run: Callable[[], T]) -> T:
+    def _limit_without_transaction[T](self, run: Callable[[], T]) -> T:
         if not self.timeout:
             return run()
         with self.locks.limiting_lock_waits(self.timeout):
             return run()
 
-    def _limit_in_savepoint(self, run: Callable[[], T]) -> T:
+    def _limit_in_savepoint[T](self, run: Callable[[], T]) -> T:
         with transaction.atomic(self.connection.alias):
             return self.limit(run)
 
@@ -388,7 +386,7 @@ class LockTimeouts:
         finally:
             timer.cancel()
 
-    def limit(self, run: Callable[[], T]) -> T:
+    def limit[T](self, run: Callable[[], T]) -> T:
         """Call ``run`` with the lock timeout, and return its result.
 
         Raise ``OperationalError`` if the timeout expires.
@@ -479,7 +477,7 @@ class LockTimeouts:
         others = [lock for lock in migration.first_locks if lock not in failed]
         migration.first_locks = failed + others
 
-    def retry(self, run: Callable[[], T]) -> T:
+    def retry[T](self, run: Callable[[], T]) -> T:
         """Call ``run`` until it gets its locks, and return its result.
 
         Raise :class:`LockNotGranted` after ``give_up_after`` seconds.
@@ -498,7 +496,7 @@ class LockTimeouts:
         finally:
             self._is_retrying = was_retrying
 
-    def _retry(self, run: Callable[[], T]) -> T:
+    def _retry[T](self, run: Callable[[], T]) -> T:
         deadline = time.monotonic() + self.give_up_after
         attempts = 0
         while True:
@@ -620,7 +618,7 @@ def is_in_own_transaction(connection: BaseDatabaseWrapper) -> bool:
     return timeouts is not None and timeouts.own_transactions.is_open
 
 
-def retry(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
+def retry[T](connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
     """Call ``run`` and return its result, retrying whenever a lock timeout expires.
 
     Raise :class:`LockNotGranted` if retrying doesn't help.
@@ -631,7 +629,7 @@ def retry(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
     return timeouts.retry(run)
 
 
-def retry_atomic(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
+def retry_atomic[T](connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
     """Call ``run`` in a transaction, retrying whenever a lock timeout expires.
 
     This is :func:`retry` with each attempt wrapped in :meth:`LockTimeouts.atomic`. If

@@ -7,7 +7,6 @@ journal keeps track of them.
 """
 
 from functools import cached_property
-from typing import TypeAlias
 
 from django.db.models import Field, Func, Value
 
@@ -51,7 +50,7 @@ class TemporaryExpression(TemporaryDefaultMixin, Func):
         self.purpose = purpose
 
 
-TemporaryDefault: TypeAlias = TemporaryValue | TemporaryExpression
+TemporaryDefault = TemporaryValue | TemporaryExpression
 
 
 def get_purpose(field: Field) -> DefaultPurpose | None:

@@ -5,13 +5,13 @@ fields that have no column.
 """
 
 from collections.abc import Iterable
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 from django.db.models import Field, Model, QuerySet
 
 from syzygy.analysis.column_types import find_custom_classes
 
-Rows: TypeAlias = QuerySet[Any]
+type Rows = QuerySet[Any]
 
 
 def get_field(model: type[Model], name: str) -> Field:

@@ -43,7 +43,7 @@ class LongLockGuard:
         """
         try:
             plan = make_plan(planner, waits=False).steps
-        except (CommandError, IrreversibleError):
+        except CommandError, IrreversibleError:
             # If the preview is right, the real run is about to raise the same error, so
             # there's no need to report it here.
             return

@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 from django.core.management.base import OutputWrapper
 from django.db import DatabaseError, Error
@@ -36,9 +36,6 @@ from syzygy.stages.recipes import CHOOSE_RECIPE
 from syzygy.utils import output
 from syzygy.utils.provenance import is_djangos
 from syzygy.utils.redaction import get_message
-
-T = TypeVar("T")
-
 
 logger = logging.getLogger("syzygy")
 
@@ -369,7 +366,7 @@ class _StatementLog:
         self._length = 0
         self._omitted_count = 0
 
-    def __call__(self, execute: Callable[..., T], sql: object, *args: object) -> T:
+    def __call__[T](self, execute: Callable[..., T], sql: object, *args: object) -> T:
         result = execute(sql, *args)
         # The SQL isn't always a str. It can also be bytes or a psycopg Composed object.
         text = str(sql)

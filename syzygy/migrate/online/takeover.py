@@ -6,13 +6,12 @@ it instead of running Django's CREATE INDEX. This is called "taking over" the in
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from syzygy.database.backends.statements import LongLockCause, Statement
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Step
 
 # Returns the SQL to run instead of Django's statement, or None to keep Django's.
-_Confirm: TypeAlias = Callable[[], Iterable[str] | None]
+type _Confirm = Callable[[], Iterable[str] | None]
 
 
 @dataclass(frozen=True)
@@ -28,7 +27,7 @@ class Substitute:
     confirm: _Confirm
 
     @classmethod
-    def fixed(cls, statements: list[str]) -> "Substitute":
+    def fixed(cls, statements: list[str]) -> Substitute:
         """Return a substitute that always runs exactly these statements."""
         return cls(planned=statements, confirm=statements.copy)
 
@@ -76,4 +75,4 @@ class Takeover:
                 yield Statement(sql, placeholders=placeholders, needs_no_scan=True)
 
 
-StepsToTakeover: TypeAlias = Generator[Step | JournalUpdate | Begin, None, Takeover]
+type StepsToTakeover = Generator[Step | JournalUpdate | Begin, None, Takeover]

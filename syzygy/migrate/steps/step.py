@@ -3,7 +3,6 @@
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import TypeAlias
 
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
@@ -111,11 +110,11 @@ class Begin:
 
 # If a step fails, the executor throws the exception into the generator so that the
 # planner can handle it.
-Steps: TypeAlias = Generator[Step | JournalUpdate | Begin, None, None]
+type Steps = Generator[Step | JournalUpdate | Begin]
 
 
 # Like Steps, but the generator also returns the database's state after the steps.
-StepsToState: TypeAlias = Generator[Step | JournalUpdate | Begin, None, ProjectState]
+type StepsToState = Generator[Step | JournalUpdate | Begin, None, ProjectState]
 
 
 def make_backfill_step(

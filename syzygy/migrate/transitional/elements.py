@@ -5,7 +5,7 @@ while it's less strict in the database than the model declares.
 """
 
 from collections.abc import Collection
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import BaseConstraint, Field, Model, TextField
@@ -24,9 +24,9 @@ from syzygy.utils.provenance import are_djangos
 # - the name of a field;
 # - a one-item tuple with the name of a constraint;
 # - a tuple of field names, for an item of unique_together.
-ElementName: TypeAlias = str | tuple[str, ...]
+type ElementName = str | tuple[str, ...]
 # A field, a constraint, or the field names in an item of unique_together.
-Element: TypeAlias = Field | BaseConstraint | tuple[str, ...]
+type Element = Field | BaseConstraint | tuple[str, ...]
 
 
 class ElementKey(NamedTuple):
@@ -56,7 +56,7 @@ class ElementKey(NamedTuple):
 
 
 # A value of None means that the constraint or unique_together item is dropped.
-Elements: TypeAlias = dict[ElementKey, Element | None]
+type Elements = dict[ElementKey, Element | None]
 
 
 def field_key(model: ModelKey, name: str) -> ElementKey:

@@ -1,7 +1,5 @@
 """Reading SQL to find its schema changes, locks and transaction control."""
 
-from __future__ import annotations
-
 import pytest
 
 from syzygy.analysis.sql import text

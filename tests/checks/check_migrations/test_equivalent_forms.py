@@ -4,8 +4,6 @@ The tests rewrite each example in equivalent ways, and change the repository aro
 They only try a fixed sample of the combinations, unless you pass ``--all-pairs``.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import re

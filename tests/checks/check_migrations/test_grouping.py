@@ -1,7 +1,5 @@
 """A report on many migrations gives each piece of advice once."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

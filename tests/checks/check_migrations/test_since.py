@@ -1,7 +1,5 @@
 """How ``--since`` tells a pull request's migrations from those of the main branch."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,10 +1,7 @@
 """Files as people save them, comments as they type them, and names in reports."""
 
-from __future__ import annotations
-
 import json
 import shutil
-import sys
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any
@@ -37,9 +34,6 @@ class Migration(migrations.Migration):
     ]
 """
 
-skip_if_python_rejects_stray_bytes = pytest.mark.skipif(
-    sys.version_info >= (3, 14), reason="Python may refuse to import the file."
-)
 # Each function adds one line above the text.
 every_encoding = pytest.mark.parametrize(
     "encode",
@@ -54,11 +48,6 @@ every_encoding = pytest.mark.parametrize(
         ),
         pytest.param(lambda text: f"#\n{text}".replace("\n", "\r").encode(), id="cr"),
         pytest.param(lambda text: f"#\f\u2028\n{text}".encode(), id="separators"),
-        pytest.param(
-            lambda text: b"# R\xe9vision\n" + text.encode(),
-            id="stray-byte",
-            marks=skip_if_python_rejects_stray_bytes,
-        ),
     ],
 )
 
@@ -105,6 +94,26 @@ def test_converting_a_file_to_utf_8_is_not_an_edit(
     path.write_bytes(encode(SAVING_MIGRATION))
     commit()
     path.write_bytes(SAVING_MIGRATION.encode())
+
+    assert check_as_json(status=0) == []
+
+
+def test_undecodable_comment_is_explained(
+    committed_shop: Project,
+) -> None:
+    path = committed_shop.path("shop", "0002_fill")
+    path.write_bytes(b"# R\xe9vision\n" + SAVING_MIGRATION.encode())
+    commit()
+
+    done = committed_shop.run("check_migrations", "--since=HEAD")
+
+    assert done.returncode != 0
+    assert "Non-UTF-8" in done.stderr
+    assert "0002_fill" in done.stderr
+    assert "Traceback" not in done.stderr
+
+    # Older versions of Python imported the file, so it may have been deployed.
+    path.write_bytes(f"# R\xe9vision\n{SAVING_MIGRATION}".encode())
 
     assert check_as_json(status=0) == []
 

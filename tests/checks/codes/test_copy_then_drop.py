@@ -1,7 +1,5 @@
 """``copy-then-drop`` rejects a deployment that copies data and drops its source."""
 
-from __future__ import annotations
-
 import py_compile
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A ``db_default`` mustn't hide the old release's rows from a ``Backfill``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

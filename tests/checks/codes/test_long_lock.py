@@ -3,8 +3,6 @@
 Each case changes a table of its own, so that one plan covers many cases.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import uuid

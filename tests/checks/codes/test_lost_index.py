@@ -1,7 +1,5 @@
 """A field can't take over a name that an index or a constraint still uses."""
 
-from __future__ import annotations
-
 from textwrap import dedent
 from typing import Any
 

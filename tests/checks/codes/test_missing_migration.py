@@ -1,7 +1,5 @@
 """A model change without a migration fails ``check_migrations`` and ``rehearse``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A data migration beside a drop gets a note, even if no copy can be traced."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

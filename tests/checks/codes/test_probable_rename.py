@@ -1,7 +1,5 @@
 """``probable-rename`` warns when a removal and an addition look like a rename."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Following the advice on pull requests that only conflict in the same deployment."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 from unittest.mock import patch

@@ -3,8 +3,6 @@
 Otherwise, with django-tenants, each new tenant would slow down all the others.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -3,8 +3,6 @@
 Syzygy migrates the "default" database, and Django's own command migrates "other".
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ Run these with ``tox run -e galera``. The test's own connection goes to the firs
 The ``clusters`` fixture has one migration, which logs each run in ``clusters.runs``.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The probe tries a statement on an empty copy of its table to see what the server does.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 import time

@@ -1,7 +1,5 @@
 """What Syzygy predicts about locks on MySQL and MariaDB without asking a server."""
 
-from __future__ import annotations
-
 import pytest
 from django.db.models import BigAutoField, IntegerField, PositiveIntegerField, TextField
 

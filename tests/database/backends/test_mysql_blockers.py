@@ -1,7 +1,5 @@
 """Which session is blamed for a lock on MySQL and MariaDB, and when to retry."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

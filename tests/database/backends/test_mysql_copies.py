@@ -1,7 +1,5 @@
 """Each change that copies a table on MySQL or MariaDB comes with advice that works."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

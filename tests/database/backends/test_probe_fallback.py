@@ -1,7 +1,5 @@
 """Without an empty copy to test on, PostgreSQL's rules reject scans and rewrites."""
 
-from __future__ import annotations
-
 import pytest
 from django.contrib.postgres.constraints import ExclusionConstraint
 from django.db import connection

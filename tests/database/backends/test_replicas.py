@@ -1,7 +1,5 @@
 """Deployments to a real primary and a real replica, which the tests can pause."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """A table only gets a shadow column if that can't harm anything else about it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

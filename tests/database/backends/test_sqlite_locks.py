@@ -1,7 +1,5 @@
 """SQLite's migration lock is a file, or a thread lock for an in-memory database."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack, closing
 from pathlib import Path

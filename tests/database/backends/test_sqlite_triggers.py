@@ -1,7 +1,5 @@
 """What happens to the project's triggers when SQLite copies their table."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """With Django's default options for SQLite, commands wait for a client that writes."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

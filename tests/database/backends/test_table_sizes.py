@@ -1,7 +1,5 @@
 """A table's size includes large values that are stored outside their rows."""
 
-from __future__ import annotations
-
 from secrets import token_hex
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which statements get a lock timeout on PostgreSQL, and how a retry gets its locks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The journal records each deployment, and a rollback only unapplies the newer ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

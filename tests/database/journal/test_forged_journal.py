@@ -1,7 +1,5 @@
 """A login that may only write rows can't use the journal to change the schema."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """A command that has lost its lock, or is frozen, does no harm."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

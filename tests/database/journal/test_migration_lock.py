@@ -1,7 +1,5 @@
 """The migration lock lets only one process migrate a database at a time."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

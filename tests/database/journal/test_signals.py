@@ -1,7 +1,5 @@
 """Receivers that listen to all models aren't called for the journal."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Backfills run in batches that give way to clients, at any isolation level."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager

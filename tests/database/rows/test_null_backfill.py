@@ -3,8 +3,6 @@
 The batches can't be rolled back, so they don't run if the migration is going to fail.
 """
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from typing import Any

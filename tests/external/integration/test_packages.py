@@ -4,8 +4,6 @@ The packages are in the ``packages`` dependency group. If one is missing, its te
 skipped locally but fails in CI.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from textwrap import dedent

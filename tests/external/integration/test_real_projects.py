@@ -5,8 +5,6 @@ has its own tox environment, such as ``real-project-wagtail``. A project's tests
 run where it's installed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -60,7 +60,7 @@ class Subject:
             return self.definition != "absent"
         return change != self.definition
 
-    def follow(self, change: str) -> "Subject":
+    def follow(self, change: str) -> Subject:
         """Return the field after a change or a rename."""
         if change == "model":
             return replace(self, model="novel")

@@ -45,7 +45,7 @@ class Rollout:
     new_source: str
     files: Files
     # The rollout of the old release, if the case has two.
-    earlier: "Rollout | None" = None
+    earlier: Rollout | None = None
 
     @property
     def last_deployed(self) -> str:

@@ -74,18 +74,18 @@ class Release:
     apps: tuple[str, ...] = tuple(APPS)
     label: str = "v0"
 
-    def merge(self, kind: Step, number: int) -> "Release":
+    def merge(self, kind: Step, number: int) -> Release:
         """Return the commit that has one more pull request."""
         column = f"f{number}"
         if kind is Step.REMOVE_FIELD:
             column = self.get_columns("shop")[0]
         return self.add(PullRequest(kind, number, column))
 
-    def add(self, request: PullRequest) -> "Release":
+    def add(self, request: PullRequest) -> Release:
         """Return the commit that also has this pull request."""
         return replace(self, pull_requests=(*self.pull_requests, request))
 
-    def revert_last(self) -> "Release":
+    def revert_last(self) -> Release:
         """Return the commit without the last pull request."""
         return replace(self, pull_requests=self.pull_requests[:-1])
 

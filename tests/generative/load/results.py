@@ -19,7 +19,7 @@ class Statistics:
     # The errors after which a client is expected to retry, such as deadlocks.
     client_errors: Counter[str] = field(default_factory=Counter)
 
-    def add(self, other: "Statistics") -> None:
+    def add(self, other: Statistics) -> None:
         self.writes += other.writes
         self.disruptions += other.disruptions
         self.client_errors += other.client_errors

@@ -49,7 +49,7 @@ class AccountChange:
     backfills: Values = field(default_factory=dict)
 
 
-def create_model(name: str, **fields: "models.Field[Any, Any]") -> Operation:
+def create_model(name: str, **fields: models.Field[Any, Any]) -> Operation:
     """Return the operation that creates a model with a 32-bit key and padding."""
     key = models.AutoField(primary_key=True)
     padding = models.CharField(max_length=PADDING, default="x" * PADDING)
@@ -58,11 +58,11 @@ def create_model(name: str, **fields: "models.Field[Any, Any]") -> Operation:
     )
 
 
-def add_to_account(name: str, new_field: "models.Field[Any, Any]") -> Operation:
+def add_to_account(name: str, new_field: models.Field[Any, Any]) -> Operation:
     return migrations.AddField("account", name, new_field)
 
 
-def alter_account(name: str, new_field: "models.Field[Any, Any]") -> Operation:
+def alter_account(name: str, new_field: models.Field[Any, Any]) -> Operation:
     return migrations.AlterField("account", name, new_field)
 
 
@@ -70,7 +70,7 @@ def constrain(constraint: models.BaseConstraint) -> Operation:
     return migrations.AddConstraint("account", constraint)
 
 
-def convert_to_cents(name: str, new_field: "models.Field[Any, Any]") -> AccountChange:
+def convert_to_cents(name: str, new_field: models.Field[Any, Any]) -> AccountChange:
     conversion = ConvertFields(
         "account",
         forwards={name + CENTS: F(name) * 100},

@@ -39,7 +39,7 @@ class Checkout:
         paths = sorted(self.folder.glob("*/migrations/0*.py"))
         return {(path.parts[-3], path.stem): path for path in paths}
 
-    def copy_without_syzygy(self, folder: Path, *, kept: Iterable[Key]) -> "Checkout":
+    def copy_without_syzygy(self, folder: Path, *, kept: Iterable[Key]) -> Checkout:
         """Return a copy that uses plain Django, with only the ``kept`` migrations."""
         shutil.copytree(self.folder, folder)
         copy = Checkout(folder, is_plain=True)

@@ -1,7 +1,5 @@
 """A project's models as plain objects, and the source code that declares them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -9,12 +9,10 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
-from typing import TypeVar
 
 from tests.generative.projects.design import APPS, Field, Kind, Model, Rule, render_app
 from tests.generative.simulator.changes import Impossible
 
-T = TypeVar("T")
 # An edit changes the models and describes what it did. If it can't find anything to
 # change, it raises Impossible instead.
 Edit = Callable[[], str]
@@ -267,7 +265,7 @@ class Developer:
 
     # Choosing what to edit.
 
-    def _choose(self, candidates: Iterable[T]) -> T:
+    def _choose[T](self, candidates: Iterable[T]) -> T:
         choices = list(candidates)
         if not choices:
             raise Impossible

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.generative.simulator import changes
 from tests.generative.simulator.changes import (
@@ -40,8 +40,6 @@ from tests.generative.simulator.history import (
     PullRequest,
     Rollout,
 )
-
-T = TypeVar("T")
 
 ROLLOUTS = 3
 CHANGES_IN_FIRST_RELEASE = 12
@@ -405,7 +403,7 @@ def generate_history(
     )
 
 
-def _get_team_class(theme: Theme) -> "type[Team]":
+def _get_team_class(theme: Theme) -> type[Team]:
     if theme is REPLACEMENTS:
         return ReplacingTeam
     if theme is LONG_FILES:
@@ -435,7 +433,7 @@ def _plan_rollout(
     return Rollout(pipeline, pull_requests)
 
 
-def _choose_weighted(random: Random, weights: Mapping[T, float]) -> T:
+def _choose_weighted[T](random: Random, weights: Mapping[T, float]) -> T:
     return random.choices(list(weights), list(weights.values()))[0]
 
 

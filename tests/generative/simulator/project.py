@@ -28,7 +28,7 @@ class Checkout:
     is_plain: bool = False
 
     @classmethod
-    def start(cls, folder: Path, database: Database) -> "Checkout":
+    def start(cls, folder: Path, database: Database) -> Checkout:
         """Write a project that has no models."""
         for app_label in APPS:
             (folder / app_label / "migrations").mkdir(parents=True)
@@ -37,7 +37,7 @@ class Checkout:
         (folder / "data_migrations.py").write_text(source.DATA_MIGRATIONS)
         return cls(folder, Design(), database)
 
-    def copy_to(self, folder: Path) -> "Checkout":
+    def copy_to(self, folder: Path) -> Checkout:
         """Return a copy, which becomes the next release."""
         shutil.copytree(self.folder, folder, copy_function=shutil.copyfile)
         return replace(self, folder=folder)

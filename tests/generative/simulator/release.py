@@ -301,7 +301,7 @@ class SimulatedRelease:
         try:
             with self.rolled_back():
                 self._get_rows(model).create(pk=key, **values)
-        except (IntegrityError, DataError):
+        except IntegrityError, DataError:
             return False
         return True
 

@@ -39,7 +39,7 @@ class Restriction:
     condition: frozenset[int] = frozenset()
     name: str | None = None
 
-    def corresponds_to(self, other: "Restriction") -> bool:
+    def corresponds_to(self, other: Restriction) -> bool:
         """Return whether the other restriction is this one, or could replace it."""
         has_same_name = self.name is not None and self.name == other.name
         shares_field = not self.fields.isdisjoint(other.fields)

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TypeVar
 
 from tests.generative.simulator.changes import (
     CreateDependentModel,
@@ -14,8 +13,6 @@ from tests.generative.simulator.changes import (
 from tests.generative.simulator.design import PARENTS
 from tests.generative.simulator.history import Extra, History, Pipeline, Rollout
 from tests.generative.simulator.results import Result
-
-T = TypeVar("T")
 
 
 class Shrinker:
@@ -59,7 +56,7 @@ def _until_fault(history: History, result: Result) -> History:
     return replace(history, rollouts=history.rollouts[: result.rollouts])
 
 
-def _without_each(items: list[T]) -> Iterator[list[T]]:
+def _without_each[T](items: list[T]) -> Iterator[list[T]]:
     """Yield the list without its last item, without the one before, and so on."""
     for index in reversed(range(len(items))):
         yield items[:index] + items[index + 1 :]

@@ -3,8 +3,6 @@
 A receiver that a migration connects is lost if the command exits before the signal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A new column's foreign key is added separately, with the same result as Django's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

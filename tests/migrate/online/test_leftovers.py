@@ -1,7 +1,5 @@
 """``migrate`` takes over or drops the objects that an interrupted run has built."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """A new column's unique constraint gets the name that PostgreSQL would give it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

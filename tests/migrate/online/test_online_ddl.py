@@ -1,7 +1,5 @@
 """Online DDL barely affects a busy database, and gives the same result as Django."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Online DDL keeps the parameters of Django's statements, and their percent signs."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import migrations
 from django.db.models import (

@@ -1,7 +1,5 @@
 """Unique constraints with options that PostgreSQL can't build concurrently."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

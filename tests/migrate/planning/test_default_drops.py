@@ -1,7 +1,5 @@
 """On MySQL and MariaDB, one statement drops the temporary defaults of a table."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -3,8 +3,6 @@
 That has to hold even if its migrations ran in an order that's now forbidden.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """``migrate --wait`` warns if the Performance Schema can't show what clients use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

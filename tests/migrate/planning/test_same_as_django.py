@@ -1,7 +1,5 @@
 """Running migrations out of order leaves the same rows and schema as plain Django."""
 
-from __future__ import annotations
-
 import uuid
 from decimal import Decimal
 from typing import Any

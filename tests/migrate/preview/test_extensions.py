@@ -1,7 +1,5 @@
 """A migration creates a PostgreSQL extension and uses what it provides."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from importlib.util import find_spec
 from typing import Any

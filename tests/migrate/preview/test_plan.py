@@ -1,7 +1,5 @@
 """``migrate --plan`` shows each step, and ``migrate`` runs and reports those steps."""
 
-from __future__ import annotations
-
 import logging
 import uuid
 from collections.abc import Iterator

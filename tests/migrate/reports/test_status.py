@@ -4,8 +4,6 @@ The new release adds ``stars``, makes ``code`` longer and removes ``note``. The 
 read the status and follow its advice with the code of either release.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

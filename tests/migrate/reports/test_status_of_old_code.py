@@ -1,7 +1,5 @@
 """``--status`` doesn't tell code that's behind the database that all is well."""
 
-from __future__ import annotations
-
 from django.db import migrations, models
 from django.test import override_settings
 

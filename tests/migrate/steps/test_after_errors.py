@@ -1,7 +1,5 @@
 """After an error, no statement is skipped, and nothing harmful is left behind."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """``migrate`` only examines the tables and the database that a migration may touch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A lock timeout never makes a command repeat the Python code of a migration."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from io import StringIO
 from typing import Any

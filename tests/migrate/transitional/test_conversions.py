@@ -3,8 +3,6 @@
 ``both.old`` and ``both.new`` are the ``Product`` managers of the two releases.
 """
 
-from __future__ import annotations
-
 from datetime import date
 from decimal import Decimal
 from typing import Any

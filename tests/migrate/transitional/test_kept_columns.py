@@ -1,7 +1,5 @@
 """A renamed field that keeps its column also keeps its values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

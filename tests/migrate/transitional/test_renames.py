@@ -1,7 +1,5 @@
 """Renaming columns and tables, in a declared stage or with a conversion."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 The new field takes over the old field's name, so names can't tell the two apart.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """A removed field's column keeps a default that it got from SQL."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Migrations that change the state separately from the database."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Both releases can use the database at every step of a deployment and rollback."""
 
-from __future__ import annotations
-
 import itertools
 import uuid
 from collections.abc import Iterator

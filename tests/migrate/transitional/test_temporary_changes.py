@@ -1,7 +1,5 @@
 """The journal records each temporary change, and each command ends only its own."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, NamedTuple
 

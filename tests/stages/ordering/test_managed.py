@@ -4,8 +4,6 @@ Django skips operations on an unmanaged model. In these tests, a migration is po
 because it also deletes Shelf.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

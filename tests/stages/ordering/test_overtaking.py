@@ -1,7 +1,5 @@
 """An operation only runs ahead of a postponed one if the result stays the same."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """``ConvertFields`` never overwrites a field that the new release keeps."""
 
-from __future__ import annotations
-
 from django.db import migrations
 from django.db.models import F
 

@@ -1,7 +1,5 @@
 """Following the advice on a postponed removal that's taken back keeps the data."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any
 from unittest.mock import patch

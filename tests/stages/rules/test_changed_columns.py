@@ -4,8 +4,6 @@ Models are described by dictionaries, as in ``tests/support/changes.py``. SQLite
 the sizes of columns, so there the tests only show which migrations are applied.
 """
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Any
 

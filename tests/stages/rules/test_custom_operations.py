@@ -1,7 +1,5 @@
 """Which stage a project's or third-party app's custom operation runs in."""
 
-from __future__ import annotations
-
 import pytest
 from django.core.management import CommandError
 from django.db import connection

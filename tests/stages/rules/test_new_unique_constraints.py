@@ -1,7 +1,5 @@
 """A unique constraint that the old release can't violate is added pre-deploy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

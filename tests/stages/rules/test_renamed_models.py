@@ -3,8 +3,6 @@
 Django renames a column in each of the model's join tables, even with ``db_table``.
 """
 
-from __future__ import annotations
-
 import pytest
 from django.db import migrations
 from django.db.migrations.operations.base import Operation

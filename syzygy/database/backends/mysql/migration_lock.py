@@ -54,7 +54,7 @@ class MySQLMigrationLock(MigrationLock):
         "MIGRATION_LOCK = False."
     )
 
-    def attempt(self) -> Generator[bool, None, None]:
+    def attempt(self) -> Generator[bool]:
         """Try to take the lock, and yield whether each attempt succeeded."""
         try_lock = f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)"
         # Release only this lock, since the caller may hold others of its own.

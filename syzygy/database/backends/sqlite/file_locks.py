@@ -25,7 +25,7 @@ class SQLiteMigrationLock(MigrationLock):
 
     is_file = True
 
-    def attempt(self) -> Generator[bool, None, None]:
+    def attempt(self) -> Generator[bool]:
         database_file = self._find_file()
         if not database_file:
             yield from attempt_in_memory(self.connection.alias)
@@ -168,7 +168,7 @@ def _is_removed(file: TextIO) -> bool:
     return status.st_nlink == 0
 
 
-def attempt_in_memory(alias: str) -> Generator[bool, None, None]:
+def attempt_in_memory(alias: str) -> Generator[bool]:
     """Lock an in-memory database, which is only shared by one process's threads."""
     lock = _memory_locks.setdefault(alias, Lock())
     while not lock.acquire(blocking=False):

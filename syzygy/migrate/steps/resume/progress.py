@@ -48,7 +48,7 @@ class ResumeTarget:
     is_backward: bool = False
 
     @classmethod
-    def of(cls, run: MigrationRun | None) -> "ResumeTarget":
+    def of(cls, run: MigrationRun | None) -> ResumeTarget:
         """Return the target for the migration that ``run`` applies or unapplies.
 
         If ``run`` is ``None``, return the target for a temporary schema change.
@@ -58,7 +58,7 @@ class ResumeTarget:
         return cls(get_graph_key(run.migration), run.is_backward)
 
     @classmethod
-    def from_name(cls, name: str) -> "ResumeTarget":
+    def from_name(cls, name: str) -> ResumeTarget:
         """Parse a :attr:`name` back into a target."""
         if name == _TEMPORARY:
             return cls(None)
@@ -203,7 +203,7 @@ class Progress:
 
     def after_statement(
         self, before: list[str], after: dict[str, list[str]]
-    ) -> "Progress":
+    ) -> Progress:
         """Return the progress after the next statement has run.
 
         ``before`` is the definition of the statement's table before the statement ran.
@@ -218,7 +218,7 @@ class Progress:
         done = self.done + 1
         return replace(self, done=done, lines=None, tables=tables, removed=removed)
 
-    def at_start_of_piece(self) -> "Progress":
+    def at_start_of_piece(self) -> Progress:
         """Return the progress as if none of the SQL in ``statements`` had run."""
         earlier = self.tables | self.before_piece
         tables = {table: earlier[table] for table in self.before_migration}
@@ -226,7 +226,7 @@ class Progress:
             self, statements=[], done=0, lines=None, tables=tables, before_piece={}
         )
 
-    def after_piece(self) -> "Progress":
+    def after_piece(self) -> Progress:
         """Return the progress once the work at the current ``place`` has finished.
 
         An operation may run as several smaller ones, called pieces. Advance to the next
@@ -276,7 +276,7 @@ class ResumePoint:
     @classmethod
     def new(
         cls, journal: Journal, target: ResumeTarget, owner: MigrationKey | None
-    ) -> "ResumePoint":
+    ) -> ResumePoint:
         """Return an unsaved resume point that belongs to the migration ``owner``."""
         key = EntryKey(EntryKind.UNFINISHED_STATEMENT, table="", column=target.name)
         return cls(journal, Entry(key, owner or ("", ""), {}, EntryStatus.DONE))
@@ -391,5 +391,5 @@ def _sign(value: str) -> str:
 def _is_signature(signature: object, value: str) -> bool:
     try:
         return signing.Signer(salt=_SALT).unsign(str(signature)) == value
-    except (signing.BadSignature, ImproperlyConfigured):
+    except signing.BadSignature, ImproperlyConfigured:
         return False

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias
 
 import django
 from django.contrib.contenttypes.management import RenameContentType
@@ -37,7 +36,7 @@ from syzygy.utils import internals
 
 # An operation's ``database_forwards`` or ``database_backwards``, with every argument
 # bound except the schema editor.
-_Run: TypeAlias = Callable[[BaseDatabaseSchemaEditor], None]
+type _Run = Callable[[BaseDatabaseSchemaEditor], None]
 
 
 class Tracker:
@@ -223,7 +222,7 @@ def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
     point.save(progress)
     try:
         yield
-    except (DatabaseError, timeouts.LockNotGranted):
+    except DatabaseError, timeouts.LockNotGranted:
         if point.connection.is_usable():
             point.save(before)
         raise

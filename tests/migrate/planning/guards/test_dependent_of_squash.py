@@ -1,7 +1,5 @@
 """Migrating back into a squash that another app depends on."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import migrations
 from django.db.models import IntegerField

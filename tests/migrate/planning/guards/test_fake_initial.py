@@ -1,7 +1,5 @@
 """``--pre-deploy --fake-initial`` doesn't take existing tables for new ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

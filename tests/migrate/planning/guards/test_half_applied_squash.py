@@ -1,7 +1,5 @@
 """A deployment is refused if Django would skip the rest of a squashed migration."""
 
-from __future__ import annotations
-
 from django.db import migrations
 from django.db.models import IntegerField
 

@@ -1,7 +1,5 @@
 """A concurrent build that has failed isn't repeated over its invalid index."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Two services share a database. One has the app "shop", and the other has "press"."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

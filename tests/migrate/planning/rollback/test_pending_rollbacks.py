@@ -1,7 +1,5 @@
 """During a rollback, ``--status`` names the next command."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

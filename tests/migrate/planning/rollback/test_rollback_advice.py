@@ -1,7 +1,5 @@
 """Following the advice of a refused rollback works, and keeps the older data."""
 
-from __future__ import annotations
-
 import re
 
 from django.db import connection, migrations, models

@@ -1,7 +1,5 @@
 """Rolling back a model that took over an existing table restores its constraints."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """On MySQL, commands report which parts of a half-applied migration have run."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import pytest

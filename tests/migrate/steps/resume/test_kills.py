@@ -5,8 +5,6 @@ the right place. Either way, the schema and rows must match an uninterrupted run
 ``-rP`` to pytest to see how often each of these happened.
 """
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections import Counter

@@ -7,8 +7,6 @@ The book that these tests insert is its own sequel. It has an explicit ID becaus
 9.6 rejects a row that refers to its own generated key.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import uuid
