@@ -10,9 +10,12 @@ import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from types import CodeType, FunctionType, MethodType, ModuleType
+from importlib import import_module
+from types import CodeType, FunctionType, LazyImportType, MethodType, ModuleType
+from typing import Any
 
 from django.conf import settings
 from django.db.migrations.operations.base import Operation
@@ -151,7 +154,7 @@ class CodeReader:
         match value:
             case list() | tuple() | set() | frozenset():
                 return value
-            case dict():
+            case dict() | frozendict():
                 return value.items()
             case partial():
                 return [value.func, value.args, value.keywords]
@@ -176,11 +179,26 @@ class CodeReader:
             yield [value for value in code.co_consts if value != function.__doc__]
             yield from _get_settings(code)
             for name in code.co_names:
-                value = function.__globals__.get(name)
+                value = get_global(function.__globals__, name)
                 if type(value) is not ModuleType:
                     yield value
                 elif not is_library(value.__name__):
-                    yield [vars(value).get(other) for other in code.co_names]
+                    yield [get_global(vars(value), other) for other in code.co_names]
+
+
+def get_global(namespace: dict[str, Any], name: str) -> Any:
+    """Return a module's global variable or ``None``, resolving any lazy import."""
+    value = namespace.get(name)
+    submodule = f"{namespace.get('__name__')}.{name}"
+    # If the import fails, then it will also stop the code that needs it.
+    with suppress(Exception):
+        if type(value) is LazyImportType:
+            return value.resolve()
+        # "lazy import package.module" doesn't put anything in the package's namespace.
+        if value is None and submodule in sys.lazy_modules:
+            return import_module(submodule)
+        return value
+    return None
 
 
 def read_nodes(function: FunctionType) -> list[ast.AST]:

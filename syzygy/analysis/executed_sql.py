@@ -31,7 +31,9 @@ def find_statements(text: CodeText, nodes: Iterable[ast.AST]) -> list[ParsedStat
         match node:
             case ast.Assign([ast.Name(name)], value) if name in extended:
                 assembled.add(_assemble(value) + _GAP)
-            case ast.JoinedStr() | ast.BinOp(op=ast.Add()) if node not in pieces:
+            case ast.JoinedStr() | ast.TemplateStr() | ast.BinOp(op=ast.Add()) if (
+                node not in pieces
+            ):
                 assembled.add(_assemble(node))
             case ast.Call(ast.Attribute(ast.Constant(), "join")) if node not in pieces:
                 assembled.add(_assemble(node))
@@ -56,7 +58,7 @@ def _assemble(node: ast.AST) -> str:
     match node:
         case ast.Constant(str(piece)):
             return piece
-        case ast.JoinedStr(pieces):
+        case ast.JoinedStr(pieces) | ast.TemplateStr(pieces):
             return "".join(map(_assemble, pieces))
         case ast.BinOp(left, ast.Add(), right):
             return _assemble(left) + _assemble(right)
