@@ -5,6 +5,7 @@ import re
 import sys
 from functools import cache
 from importlib.util import find_spec
+lazy from importlib.metadata import distributions
 
 from django.apps import apps
 from django.conf import ENVIRONMENT_VARIABLE
@@ -84,8 +85,6 @@ def _find_owners(folder: str) -> dict[str, set[int | None]]:
     Distributions are identified by an arbitrary number. A namespace package can belong
     to several of them.
     """
-    from importlib.metadata import distributions  # Slow, and rarely needed.
-
     # Read the RECORD files directly, because
     # importlib.metadata.packages_distributions() takes ten times as long.
     owners: dict[str, set[int | None]] = {}

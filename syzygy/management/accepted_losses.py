@@ -11,6 +11,7 @@ from syzygy.management.migrate_options import Options
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.reports import next_commands
 from syzygy.utils.output import format_database_options, format_migration
+lazy from syzygy.checks.migrate import rollbacks
 
 
 def find_losses(planner: Planner, options: Options) -> Iterator[Loss]:
@@ -21,9 +22,6 @@ def find_losses(planner: Planner, options: Options) -> Iterator[Loss]:
     format_for_stage = partial(format_command, options)
     yield from late_jobs.find_losses(planner, format_for_stage)
     if selection.goes_back:
-        # Imported here so that a deployment doesn't pay for it.
-        from syzygy.checks.migrate import rollbacks
-
         yield from rollbacks.find_losses(planner, format_for_stage)
 
 

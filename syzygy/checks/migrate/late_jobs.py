@@ -25,6 +25,7 @@ from syzygy.migrate.planning.planner import Planner
 from syzygy.stages.ordering.split import get_key
 from syzygy.utils import internals
 from syzygy.utils.output import format_migration
+lazy from syzygy.stages.data_migrations.reverse_copies import find_reversed_code
 
 
 def find_losses(planner: Planner, format_command: FormatCommand) -> Iterator[Loss]:
@@ -159,9 +160,6 @@ def _has_left_values(
     planner: Planner, migration: Migration, history: list[DeploymentRecord]
 ) -> bool:
     """Return whether code copied a removed field, and its rollback kept the copy."""
-    # Imported here because a plain "migrate" rarely needs it.
-    from syzygy.stages.data_migrations.reverse_copies import find_reversed_code
-
     key = get_key(migration)
     reverted = [
         record
