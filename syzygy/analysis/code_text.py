@@ -10,12 +10,10 @@ import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from importlib import import_module
+from string.templatelib import Template
 from types import CodeType, FunctionType, LazyImportType, MethodType, ModuleType
-from typing import Any
 
 from django.conf import settings
 from django.db.migrations.operations.base import Operation
@@ -63,6 +61,9 @@ class CodeText:
     # Whether the code uses an imported model class. The names and strings in that
     # class's methods aren't collected.
     uses_model_class: bool = False
+    # The dotted names that the code imports lazily. They aren't resolved, because a
+    # module may rely on being imported after the earlier migrations have run.
+    lazy_imports: list[str] = field(default_factory=list)
 
     def add_string(self, text: str) -> None:
         """Add a Python string or an SQL statement, along with the words in it."""
@@ -146,6 +147,9 @@ class CodeReader:
             self.text.add_string(repr(value))
         elif issubclass(kind, ModelBase):
             self.text.uses_model_class = True
+        elif kind is LazyImportType:
+            # Only its repr has the name: <lazy_import 'shop.moving.copy'>.
+            self.text.lazy_imports += re.findall(r"'(.+)'", repr(value))
         elif kind.__module__ != "django.utils.functional":
             for item in self._get_contents(value):
                 self.read(item)
@@ -156,6 +160,8 @@ class CodeReader:
                 return value
             case dict() | frozendict():
                 return value.items()
+            case Template():
+                return [value.strings, value.values]
             case partial():
                 return [value.func, value.args, value.keywords]
             case MethodType() | staticmethod() | classmethod():
@@ -179,26 +185,11 @@ class CodeReader:
             yield [value for value in code.co_consts if value != function.__doc__]
             yield from _get_settings(code)
             for name in code.co_names:
-                value = get_global(function.__globals__, name)
+                value = function.__globals__.get(name)
                 if type(value) is not ModuleType:
                     yield value
                 elif not is_library(value.__name__):
-                    yield [get_global(vars(value), other) for other in code.co_names]
-
-
-def get_global(namespace: dict[str, Any], name: str) -> Any:
-    """Return a module's global variable or ``None``, resolving any lazy import."""
-    value = namespace.get(name)
-    submodule = f"{namespace.get('__name__')}.{name}"
-    # If the import fails, then it will also stop the code that needs it.
-    with suppress(Exception):
-        if type(value) is LazyImportType:
-            return value.resolve()
-        # "lazy import package.module" doesn't put anything in the package's namespace.
-        if value is None and submodule in sys.lazy_modules:
-            return import_module(submodule)
-        return value
-    return None
+                    yield [vars(value).get(other) for other in code.co_names]
 
 
 def read_nodes(function: FunctionType) -> list[ast.AST]:

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from types import FunctionType
 from typing import NamedTuple
 
-from syzygy.analysis.code_text import get_global, read_nodes
+from syzygy.analysis.code_text import read_nodes
 from syzygy.analysis.states import ModelKey
 
 _MANAGERS = {"objects", "_base_manager", "_default_manager"}
@@ -182,7 +182,7 @@ class Code:
     def _look_up(self, function: FunctionType, name: str) -> set[Value]:
         variable = function, name
         if variable not in self._sources:
-            return {_describe(get_global(function.__globals__, name))}
+            return {_describe(function.__globals__.get(name))}
         if variable not in self._values:
             # A variable may be computed from itself, as in "rows = rows.filter()".
             self._values[variable] = {_UNKNOWN}

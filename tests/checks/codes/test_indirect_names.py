@@ -1,4 +1,4 @@
-"""The checks see through lazy imports, ``frozendict``, and template strings."""
+"""Lazy imports, ``frozendict``, and template strings can't hide a copy."""
 
 import pytest
 from django.db.models import IntegerField
@@ -17,6 +17,7 @@ def copy(rows):
     rows.update(length=F("{source}"))
 """
 USE_COLUMNS = "rows.update(length=models.F({}['old']))"
+EXECUTE = "editor.connection.cursor().execute({})"
 
 
 def deploy(books: Books, head: str, call: str, source: str) -> str:
@@ -32,7 +33,9 @@ def deploy(books: Books, head: str, call: str, source: str) -> str:
     (package / "__init__.py").touch()
     (package / "helpers.py").write_text(HELPERS.format(source=source))
     (package / "api.py").write_text("lazy from acme.helpers import copy")
-    (package / "broken.py").write_text("raise RuntimeError")
+    (package / "deep").mkdir()
+    (package / "deep" / "api.py").write_text("from acme.helpers import copy")
+    (package / "broken.py").write_text("raise SystemExit('Imported too early.')")
     code = f"""
 {head}
 
@@ -52,12 +55,13 @@ def code(apps, editor):
         ("from acme.helpers import copy", "copy(rows)"),
         ("from acme import helpers", "helpers.copy(rows)"),
         ("import acme.helpers", "acme.helpers.copy(rows)"),
+        ("import acme.deep.api", "acme.deep.api.copy(rows)"),
         ("from acme import api", "api.copy(rows)"),
         ("from acme.helpers import SELECT", "editor.execute(SELECT)"),
         ("from acme.helpers import COLUMNS", USE_COLUMNS.format("COLUMNS")),
         ("from acme.helpers import FROZEN_COLUMNS as C", USE_COLUMNS.format("C")),
     ],
-    ids=["function", "module", "dotted", "reexport", "sql", "dict", "frozendict"],
+    ids=["name", "module", "dotted", "deep", "reexport", "sql", "dict", "frozendict"],
 )
 def test_copy_of_a_dropped_field_is_refused(
     books: Books, keyword: str, statement: str, call: str
@@ -68,35 +72,45 @@ def test_copy_of_a_dropped_field_is_refused(
     assert column("length") == [None]
 
 
+def test_lazy_import_does_not_run_during_the_checks(books: Books) -> None:
+    errors = deploy(books, "lazy from acme.broken import copy", "copy(rows)", "pages")
+
+    assert "it imports acme.broken.copy lazily" in " ".join(errors.split())
+    assert "Imported too early." not in errors
+
+
 @pytest.mark.parametrize(
     ("head", "call"),
     [
-        ("lazy from acme.helpers import copy", "copy(rows)"),
-        ("lazy from acme.helpers import FROZEN_COLUMNS as C", USE_COLUMNS.format("C")),
-        (
-            "lazy from acme.helpers import copy\nlazy from acme.broken import fail",
-            "copy(rows) if rows.exists() else fail()",
-        ),
+        ("lazy from django.db.models import F", "rows.update(length=F('weight'))"),
+        ("from acme.helpers import FROZEN_COLUMNS as C", USE_COLUMNS.format("C")),
+        ("N = 2", "rows.update(length=N) or " + EXECUTE.format('t"SELECT {N}"')),
     ],
-    ids=["function", "frozendict", "unused-import-fails"],
+    ids=["lazy-library", "frozendict", "bound-parameter"],
 )
-def test_copy_of_a_field_that_stays_is_applied(
+def test_code_that_leaves_the_dropped_field_alone_is_applied(
     books: Books, head: str, call: str
 ) -> None:
+    """Only psycopg accepts a template string, so that one is never executed."""
     errors = deploy(books, head, call, source="weight")
 
     assert column("length") == [2], errors
 
 
-@pytest.mark.parametrize("prefix", ["f", "t"])
-def test_name_that_is_built_in_sql_may_be_the_dropped_field(
-    books: Books, prefix: str
+@pytest.mark.parametrize(
+    ("head", "sql"),
+    [
+        ('END = t"es"', 't"UPDATE shop_book SET length = pag{END:q}"'),
+        ('SQL = t"UPDATE shop_book SET length = pages"', "SQL"),
+        ('NAME = "pages"; SQL = t"UPDATE shop_book SET length = {NAME:i}"', "SQL"),
+        ('SQL = t"CREATE TABLE archive AS SELECT * FROM shop_book"', "SQL"),
+    ],
+    ids=["built-name", "constant", "identifier", "whole-rows"],
+)
+def test_copy_in_a_template_string_is_refused(
+    books: Books, head: str, sql: str
 ) -> None:
-    """psycopg accepts template strings, and ``:q`` inserts a piece of SQL."""
-    sql = f'{prefix}"UPDATE shop_book SET length = pag{{ENDING:q}}"'
-    call = f"editor.connection.cursor().execute({sql})"
-
-    errors = deploy(books, 'ENDING = t"es"', call, source="pages")
+    errors = deploy(books, head, EXECUTE.format(sql), source="pages")
 
     assert "error[copy-then-drop]" in errors
     assert column("length") == [None]
