@@ -77,22 +77,19 @@ def test_django_activity_stream_does_not_notice_the_journal(
     assert query("SELECT 1 FROM django_content_type WHERE app_label = 'syzygy'") == []
 
 
+@pytest.mark.parametrize(
+    "apps", [["syzygy", "django_pgviews"], ["django_pgviews", "syzygy"]]
+)
 def test_django_pgviews_redux_sees_its_views_as_applied(
-    tmp_path: Path, processes: ForkServer, database: None
+    tmp_path: Path, processes: ForkServer, database: None, apps: list[str]
 ) -> None:
     require_module("django_pgviews")
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
     server = settings.DATABASES["default"]
     shop.write(
         "config/settings.py",
-        f"DATABASES = {{'default': {server!r}}}\n"
-        "INSTALLED_APPS = ['shop', 'syzygy', 'django_pgviews']",
+        f"DATABASES = {{'default': {server!r}}}\nINSTALLED_APPS = {['shop', *apps]}",
     )
-    # Combine each command as the manual does for django-linear-migrations.
-    example = read_part("django_pgviews.management.commands")
-    example = example.replace("django_linear_migrations", "django_pgviews")
-    write_files(shop, example)
-    write_files(shop, example.replace("makemigrations", "migrate"))
     succeed(shop, "migrate")
     models = shop.folder / "shop" / "models.py"
     without_view = models.read_text()
