@@ -45,6 +45,9 @@ from pretalx.settings import *
 PRETIX_SETTINGS = """
 import os
 os.environ["DATA_DIR"] = os.getcwd()
+# pretix deletes keys from this dictionary, which is frozen in Python 3.15.
+import json.decoder
+json.decoder._CONSTANTS = dict(json.decoder._CONSTANTS)
 from pretix.settings import *
 """
 
