@@ -149,7 +149,9 @@ class CodeReader:
             self.text.uses_model_class = True
         elif kind is LazyImportType:
             # Only its repr has the name: <lazy_import 'shop.moving.copy'>.
-            self.text.lazy_imports += re.findall(r"'(.+)'", repr(value))
+            _, path, _ = repr(value).split("'")
+            self.text.lazy_imports.append(path)
+            self.text.add_names(path.rsplit(".", maxsplit=1))
         elif kind.__module__ != "django.utils.functional":
             for item in self._get_contents(value):
                 self.read(item)

@@ -50,6 +50,7 @@ class TemporaryExpression(TemporaryDefaultMixin, Func):
         self.purpose = purpose
 
 
+# This isn't a type statement, because isinstance() doesn't accept those.
 TemporaryDefault = TemporaryValue | TemporaryExpression
 
 

@@ -1,4 +1,4 @@
-"""Lazy imports, ``frozendict``, and template strings can't hide a copy."""
+"""Lazy imports, ``frozendict``, and template strings can't hide a loss."""
 
 import pytest
 from django.db.models import IntegerField
@@ -114,3 +114,20 @@ def test_copy_in_a_template_string_is_refused(
 
     assert "error[copy-then-drop]" in errors
     assert column("length") == [None]
+
+
+def test_random_default_is_recognized_behind_a_lazy_alias(books: Books) -> None:
+    books.deploy()
+    (books.project.folder / "pins.py").write_text("def random_pin(): return 4")
+    code = """
+lazy from pins import random_pin as draw
+
+def pick():
+    return draw()
+"""
+    field = "models.IntegerField(default=pick)"
+    write(books, 2, f'migrations.AddField("book", "pin", {field})', head=code)
+
+    done = books.project.run("migrate", "--pre-deploy")
+
+    assert "error[shared-default]" in done.stderr
