@@ -21,6 +21,7 @@ import signal
 import sys
 from contextlib import suppress
 from importlib import import_module
+from select import select
 from typing import NoReturn
 
 import django
@@ -48,11 +49,20 @@ PRELOADED_MODULES = [
 def main(exit_codes_folder: str, *modules: str) -> None:
     preload(*modules)
     signal.signal(signal.SIGCHLD, lambda *_: record_exit_codes(exit_codes_folder))
-    for line in sys.stdin:
+    while line := read_job():
         if child := os.fork():
             print(child, flush=True)  # noqa: T201
         else:
             run_job(**json.loads(line))
+
+
+def read_job() -> str:
+    """Wait for the next line on stdin, and return ``""`` if there are no more."""
+    # If a child exits just before a blocking call, Python only runs the signal handler
+    # once that call returns. So return now and then, or its exit would go unnoticed.
+    while not any(select([sys.stdin], [], [], 1)):
+        pass
+    return sys.stdin.readline()
 
 
 def preload(*modules: str) -> None:

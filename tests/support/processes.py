@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from threading import Lock
 
 import django
 
@@ -66,6 +67,8 @@ class ForkServer:
 
     def __init__(self, server: subprocess.Popen[str], codes: Path) -> None:
         self._server, self._codes = server, codes
+        # Without this, a thread could read the answer that another one is waiting for.
+        self._lock = Lock()
 
     def start(
         self,
@@ -86,8 +89,9 @@ class ForkServer:
             "outputs": [str(path) for path in outputs],
             "root": str(ROOT),
         }
-        print(json.dumps(job), file=self._server.stdin, flush=True)
-        return Process(int(self._server.stdout.readline()), self._codes)
+        with self._lock:
+            print(json.dumps(job), file=self._server.stdin, flush=True)
+            return Process(int(self._server.stdout.readline()), self._codes)
 
 
 @contextmanager
