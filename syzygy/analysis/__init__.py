@@ -5,6 +5,8 @@ Start with ``operation_info.py``, which describes what a single operation does.
 - ``table_changes.py`` works out how an operation changes a table.
 - ``code_text.py`` collects the names and strings in an operation's code, and
   ``dynamic_code.py`` detects code that may use fields without naming them.
+- ``deferred_imports.py`` reads the helpers that code only imports when it runs, and
+  ``random_defaults.py`` recognizes a default that's meant to be random.
 - ``querysets.py`` follows rows through Python code, and ``executed_sql.py`` finds the
   SQL that it runs.
 - ``fields.py``, ``column_types.py``, ``constraints.py``, and ``restrictions.py`` look

@@ -36,13 +36,6 @@ _CHANGING_SCHEMA = {
     "execute",
     "remove_field",
 }
-# The names of functions and modules that generate random values.
-_RANDOM = re.compile(
-    r"random|^rand(int|range|bytes)|^secrets$|^token_(hex|bytes|urlsafe)"
-    r"|uuid[14678]|shortuuid|ulid|nanoid"
-    r"|(generate|make|new)_?(\w+_)?(key|secret|token)(?!s)",
-    re.IGNORECASE,
-)
 
 
 @dataclass
@@ -101,11 +94,6 @@ def may_change_schema(function: object) -> bool:
     return not _CHANGING_SCHEMA.isdisjoint(read_names(function))
 
 
-def is_random(default: object) -> bool:
-    """Return whether a field's default is a function that looks meant to be random."""
-    return callable(default) and any(map(_RANDOM.search, read_names(default)))
-
-
 def read_words(operation: Operation) -> set[str]:
     """Return the lowercase words in an operation's arguments.
 
@@ -134,6 +122,11 @@ class CodeReader:
         # Keyed by id(). Holding on to the values prevents an id from being reused.
         self._seen: dict[int, object] = {}
 
+    @property
+    def values(self) -> Iterable[object]:
+        """The functions and all the other values that have been read."""
+        return self._seen.values()
+
     def read(self, value: object) -> None:
         """Add the text of a function or any other value, unless it was already read."""
         if id(value) in self._seen:
@@ -148,8 +141,7 @@ class CodeReader:
         elif issubclass(kind, ModelBase):
             self.text.uses_model_class = True
         elif kind is LazyImportType:
-            # Only its repr has the name: <lazy_import 'shop.moving.copy'>.
-            _, path, _ = repr(value).split("'")
+            path = get_lazy_path(value)
             self.text.lazy_imports.append(path)
             self.text.add_names(path.rsplit(".", maxsplit=1))
         elif kind.__module__ != "django.utils.functional":
@@ -192,6 +184,13 @@ class CodeReader:
                     yield value
                 elif not is_library(value.__name__):
                     yield [vars(value).get(other) for other in code.co_names]
+
+
+def get_lazy_path(lazy_import: object) -> str:
+    """Return the dotted path that a lazy import stands for, without importing it."""
+    # Only its repr has the path: <lazy_import 'shop.moving.copy'>.
+    _, path, _ = repr(lazy_import).split("'")
+    return path
 
 
 def read_nodes(function: FunctionType) -> list[ast.AST]:

@@ -1,0 +1,42 @@
+"""Tell whether a field's default is meant to be random, without calling it."""
+
+import re
+from collections.abc import Iterator
+from functools import partial
+from types import BuiltinFunctionType, FunctionType
+
+from syzygy.analysis.code_text import CodeReader, CodeText, is_library
+from syzygy.analysis.deferred_imports import read_imported
+
+# The names of functions and modules that generate random values.
+_RANDOM = re.compile(
+    r"random|randbits|^rand(int|range|bytes)|^secrets$|^token_(hex|bytes|urlsafe)"
+    r"|uuid[14678]|shortuuid|ulid|nanoid"
+    r"|(generate|make|new)_?(\w+_)?(key|secret|token)(?!s)",
+    re.IGNORECASE,
+)
+
+
+def is_random(default: object) -> bool:
+    """Return whether a field's default is a function that looks meant to be random."""
+    return callable(default) and any(map(_RANDOM.search, _find_names(default)))
+
+
+def _find_names(default: object) -> Iterator[str]:
+    """Yield the names that a default and its helpers use, whatever their aliases."""
+    function = default.func if isinstance(default, partial) else default
+    yield getattr(function, "__name__", "")
+    reader = CodeReader(CodeText())
+    reader.read(default)
+    paths = read_imported(reader, is_wanted=lambda path: not is_library(path))
+    yield from reader.text.names
+    # A library's code isn't read, so only its origin shows that a function is random,
+    # as with "from secrets import choice".
+    for path in filter(is_library, paths):
+        yield from path.split(".")
+    for value in reader.values:
+        # Use type(), because isinstance() would evaluate a lazy object.
+        if type(value) is BuiltinFunctionType:
+            yield value.__name__
+        elif type(value) is FunctionType and is_library(value.__module__):
+            yield from (value.__module__, value.__name__)

@@ -1,0 +1,241 @@
+"""The checks find a loss in one of the project's helpers, however it's imported."""
+
+import pytest
+from django.db.models import IntegerField
+
+from tests.support.books import Books
+from tests.support.sources import write
+from tests.support.sql import column
+
+HELPERS = """
+import secrets as source
+from django.db import transaction
+from django.db.models import F
+from acme.api import load
+
+EMPTY = "DELETE FROM shop_book"
+
+def resave(apps, editor):
+    for book in load(apps):
+        book.pages += 1
+        book.save()
+
+def empty(apps, editor):
+    editor.execute(EMPTY)
+
+@transaction.atomic
+def resave_locked(apps, editor):
+    for book in load(apps).select_for_update():
+        book.pages += 1
+        book.save()
+
+def update(apps, editor):
+    load(apps).update(pages=F("pages") + 1)
+
+def draw():
+    return source.choice(range(10000))
+
+def four():
+    return 4
+"""
+API = """
+lazy from .helpers import draw, empty, four, resave, resave_locked, update
+
+def load(apps):
+    return apps.get_model("shop", "Book").objects.all()
+"""
+# A statement for the top of the file, one for the function, and the helper's name.
+each_import = pytest.mark.parametrize(
+    ("outside", "inside", "name"),
+    [
+        ("from acme.helpers import {0}", "pass", "{0}"),
+        ("import acme.helpers", "pass", "acme.helpers.{0}"),
+        ("lazy from acme.helpers import {0}", "pass", "{0}"),
+        ("lazy from acme import helpers", "pass", "helpers.{0}"),
+        ("lazy import acme.helpers", "pass", "acme.helpers.{0}"),
+        ("from acme import api", "pass", "api.{0}"),
+        ("", "from acme.helpers import {0}", "{0}"),
+        ("", "from acme.helpers import {0} as helper", "helper"),
+        ("import acme.helpers", "from acme.helpers import {0}", "{0}"),
+        ("", "import acme.helpers as module", "module.{0}"),
+        ("", "from acme.api import {0}", "{0}"),
+        ("", "from acme.folder import api", "api.{0}"),
+    ],
+    ids=[
+        "eager",
+        "dotted",
+        "lazy",
+        "lazy-module",
+        "lazy-dotted",
+        "lazy-reexport",
+        "inside",
+        "inside-alias",
+        "inside-loaded",
+        "inside-module",
+        "inside-reexport",
+        "inside-namespace-package",
+    ],
+)
+
+
+@pytest.fixture
+def books_with_helpers(books: Books) -> Books:
+    """A deployed project with a one-page book, and the package ``acme``."""
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="Emma", pages=1)
+    package = books.project.folder / "acme"
+    (package / "folder").mkdir(parents=True)
+    (package / "__init__.py").touch()
+    (package / "helpers.py").write_text(HELPERS)
+    (package / "api.py").write_text(API)
+    (package / "folder" / "api.py").write_text(
+        "from ..helpers import draw, empty, four, resave, resave_locked, update"
+    )
+    return books
+
+
+def add_post_deploy_code(books: Books, outside: str, inside: str, name: str) -> None:
+    code = f"{outside}\ndef code(apps, editor):\n  {inside}\n  {name}(apps, editor)"
+    stage = "stage = Stage.POST_DEPLOY"
+    write(books, 2, "migrations.RunPython(code)", stage, head=code)
+
+
+def add_pin(books: Books, outside: str, inside: str, call: str) -> None:
+    code = f"{outside}\ndef pick():\n  {inside}\n  return {call}"
+    field = "models.IntegerField(default=pick)"
+    write(books, 2, f'migrations.AddField("book", "pin", {field})', head=code)
+
+
+@each_import
+@pytest.mark.parametrize(
+    ("helper", "code"), [("resave", "stale-save"), ("empty", "emptied-table")]
+)
+def test_helper_that_loses_writes_is_refused(
+    books_with_helpers: Books,
+    outside: str,
+    inside: str,
+    name: str,
+    *,
+    helper: str,
+    code: str,
+) -> None:
+    parts = [part.format(helper) for part in (outside, inside, name)]
+    add_post_deploy_code(books_with_helpers, *parts)
+
+    done = books_with_helpers.project.run("migrate", "--pre-deploy")
+
+    assert f"error[{code}]" in done.stderr
+
+
+@each_import
+@pytest.mark.parametrize("helper", ["update", "resave_locked"])
+def test_safe_helper_is_applied_whatever_else_its_module_defines(
+    books_with_helpers: Books, outside: str, inside: str, name: str, helper: str
+) -> None:
+    parts = [part.format(helper) for part in (outside, inside, name)]
+    add_post_deploy_code(books_with_helpers, *parts)
+
+    before = books_with_helpers.project.run("migrate", "--pre-deploy")
+    after = books_with_helpers.project.run("migrate")
+
+    assert (before.returncode, after.returncode) == (0, 0), before.stderr + after.stderr
+    assert column("pages") == [2]
+
+
+@each_import
+def test_default_with_a_random_helper_is_refused(
+    books_with_helpers: Books, outside: str, inside: str, name: str
+) -> None:
+    parts = [part.format("draw") for part in (outside, inside, f"{name}()")]
+    add_pin(books_with_helpers, *parts)
+
+    done = books_with_helpers.project.run("migrate", "--pre-deploy")
+
+    assert "error[shared-default]" in done.stderr
+
+
+@each_import
+def test_default_with_a_constant_helper_is_applied(
+    books_with_helpers: Books, outside: str, inside: str, name: str
+) -> None:
+    parts = [part.format("four") for part in (outside, inside, f"{name}()")]
+    add_pin(books_with_helpers, *parts)
+
+    done = books_with_helpers.project.run("migrate", "--pre-deploy")
+
+    assert done.returncode == 0, done.stderr
+    assert column("pin") == [4]
+
+
+@pytest.mark.parametrize(
+    ("statement", "call"),
+    [
+        ("from secrets import choice", "choice(range(10000))"),
+        ("from secrets import randbelow as draw", "draw(10000)"),
+        ("from random import getrandbits as draw", "draw(16)"),
+        ("from uuid import uuid4 as draw", "draw().int % 10000"),
+        ("import secrets as source", "source.choice(range(10000))"),
+    ],
+)
+def test_random_function_of_a_library_is_refused_under_any_name(
+    books: Books, statement: str, call: str
+) -> None:
+    books.deploy()
+    add_pin(books, statement, "pass", call)
+
+    done = books.project.run("migrate", "--pre-deploy")
+
+    assert "error[shared-default]" in done.stderr
+
+
+def test_default_that_uses_a_random_method_is_refused(books: Books) -> None:
+    books.deploy()
+    (books.project.folder / "dice.py").write_text(
+        "from secrets import choice\n"
+        "class Die:\n"
+        "    def roll(self): return choice(range(6))"
+    )
+    add_pin(books, "", "from dice import Die", "Die().roll()")
+
+    done = books.project.run("migrate", "--pre-deploy")
+
+    assert "error[shared-default]" in done.stderr
+
+
+def test_checks_execute_neither_a_module_nor_its_package(
+    books_with_helpers: Books,
+) -> None:
+    package = books_with_helpers.project.folder / "acme"
+    stop = "import sys; sys.exit('Imported too early.')\n"
+    (package / "__init__.py").write_text(stop)
+    (package / "helpers.py").write_text(stop + HELPERS)
+    inside = "from acme.helpers import resave"
+    add_post_deploy_code(books_with_helpers, "", inside, "resave")
+
+    done = books_with_helpers.project.run("migrate", "--pre-deploy")
+
+    assert "error[stale-save]" in done.stderr
+    assert "Imported too early." not in done.stderr
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "from acme.missing import fix",
+        "from missing.helpers import fix",
+        "from acme.invalid import fix",
+        "from acme.circular import fix",
+        "from .... import fix",
+    ],
+)
+def test_import_that_would_fail_is_left_to_the_migration(
+    books_with_helpers: Books, statement: str
+) -> None:
+    package = books_with_helpers.project.folder / "acme"
+    (package / "invalid.py").write_bytes(b"def fix(\xff")
+    (package / "circular.py").write_text("from acme.circular import fix")
+    add_post_deploy_code(books_with_helpers, "", statement, "fix")
+
+    done = books_with_helpers.project.run("migrate", "--pre-deploy")
+
+    assert done.returncode == 0, done.stderr
