@@ -25,11 +25,21 @@ def main() -> None:
         venv.create(folder / "venv")
         python = folder / "venv" / "bin" / "python"
         run_module("uv", "pip", "install", "--quiet", "--python", python, wheel)
+        check_older_python_is_refused(wheel)
         with tarfile.open(source) as archive:
             archive.extractall(folder, filter="data")
         os.chdir(folder / source.name.removesuffix(".tar.gz"))
         os.environ["SYZYGY_TEST_PYTHON"] = str(python)
         run_module("pytest", "-k", "first-deployment")
+
+
+def check_older_python_is_refused(wheel: Path) -> None:
+    """Check that nobody can skip the changelog's step of upgrading Python."""
+    install = ["uv", "pip", "install", "--dry-run", "--python", sys.executable]
+    command = [sys.executable, "-m", *install, "--python-version", "3.14", wheel]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode, done.stderr
+    assert "Python>=3.15" in done.stderr, done.stderr
 
 
 def run_module(*command: str | Path) -> None:
