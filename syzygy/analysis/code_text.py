@@ -9,7 +9,7 @@ import re
 import sys
 import warnings
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from string.templatelib import Template
@@ -20,7 +20,9 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import Model, Q
 from django.db.models.base import ModelBase
 from django.db.models.expressions import Combinable
+from django.utils.functional import LazyObject
 
+from syzygy import third_party
 from syzygy.analysis.migration_files import read_file
 
 # Don't mistake ORDER BY and GROUP BY for fields named "order" and "group".
@@ -123,7 +125,7 @@ class CodeReader:
         self._seen: dict[int, object] = {}
 
     @property
-    def values(self) -> Iterable[object]:
+    def values(self) -> Collection[object]:
         """The functions and all the other values that have been read."""
         return self._seen.values()
 
@@ -144,6 +146,8 @@ class CodeReader:
             path = get_lazy_path(value)
             self.text.lazy_imports.append(path)
             self.text.add_names(path.rsplit(".", maxsplit=1))
+        elif issubclass(kind, LazyObject) and not self.reads_objects:
+            return
         elif kind.__module__ != "django.utils.functional":
             for item in self._get_contents(value):
                 self.read(item)
@@ -289,3 +293,14 @@ def is_library(module_name: str | None) -> bool:
     """Return whether a module belongs to the standard library, Django, or Syzygy."""
     package, _, _ = str(module_name).partition(".")
     return package in _LIBRARIES
+
+
+def is_own(module_name: str | None, package: str) -> bool:
+    """Return whether a module belongs to the project or to a top-level package.
+
+    Unknown modules count too.
+    """
+    if is_library(module_name):
+        return False
+    top_level, _, _ = str(module_name).partition(".")
+    return top_level == package or not third_party.is_third_party_package(top_level)

@@ -7,7 +7,7 @@ run first. So a module that isn't loaded yet is compiled, but never executed.
 import ast
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -17,10 +17,18 @@ from inspect import CO_NEWLOCALS
 from types import CellType, CodeType, FunctionType, LazyImportType, ModuleType
 from typing import Any
 
-from syzygy.analysis.code_text import CodeReader, get_lazy_path, get_names, read_nodes
+from syzygy.analysis.code_text import (
+    CodeReader,
+    get_lazy_path,
+    get_names,
+    is_own,
+    read_nodes,
+)
 from syzygy.analysis.migration_files import read_file
 
 Namespace = dict[str, Any]
+# The key under which a namespace lists the modules that it imports everything from.
+_STAR = "*"
 
 
 @dataclass(frozen=True)
@@ -30,40 +38,65 @@ class _Import:
     path: str
 
 
-def read_imported(reader: CodeReader, is_wanted: Callable[[str], bool]) -> set[str]:
-    """Have a reader also read what its functions import, and what that imports in turn.
+class ImportFollower:
+    """Give a reader what its functions import from the project or ``package``."""
 
-    Only follow the dotted paths that ``is_wanted`` accepts, but return all of them.
-    """
-    get_namespace = cache(_get_namespace)
-    paths: set[str] = set()
-    # The list grows during the loop, as the reader comes across more functions.
-    for function in reader.text.functions:
-        names = sorted(get_names([function]))
-        pending = list(_find_imports(function, names))
+    def __init__(self, reader: CodeReader, package: str) -> None:
+        # The dotted paths of everything else that they import.
+        self.foreign_paths: set[str] = set()
+        self._reader = reader
+        self._package = package
+        # The reader recognizes a function by its identity, so only make each one once.
+        self._get_namespace = cache(_get_namespace)
+
+    def follow(self) -> None:
+        """Read what the functions import, and whatever that imports in turn."""
+        # The list grows during the loop, as the reader comes across more functions.
+        for function in self._reader.text.functions:
+            for value in self._find_imported(function):
+                self._reader.read(value)
+
+    def _find_imported(self, function: FunctionType) -> Iterator[object]:
+        nodes, names = read_nodes(function), sorted(get_names([function]))
+        uncalled = set(_find_uncalled(nodes))
+        pending = [path for _, path in _read_imports(nodes, function.__globals__)]
+        pending += filter(None, map(_get_path, map(function.__globals__.get, names)))
         visited: set[str] = set()
         while pending:
             path = pending.pop()
-            paths.add(path)
-            if path in visited or not is_wanted(path):
+            if path in visited:
                 continue
             visited.add(path)
+            if not is_own(path, self._package):
+                self.foreign_paths.add(path)
+                continue
             module, _, name = path.rpartition(".")
-            value = get_namespace(module).get(name)
-            if origin := _get_path(value):
+            namespace = self._get_namespace(module)
+            value = namespace.get(name)
+            if name not in namespace:
+                pending += [f"{source}.{name}" for source in namespace.get(_STAR, ())]
+            elif origin := _get_path(value):
                 pending.append(origin)
-            else:
-                reader.read(value)
-            if get_namespace(path):  # It's a module, so any name may be its attribute.
+            elif not (name in uncalled and _is_function(value)):
+                yield value
+            if self._get_namespace(path):  # Any name may be this module's attribute.
                 pending += [f"{path}.{attribute}" for attribute in names]
-    return paths
 
 
-def _find_imports(function: FunctionType, names: Iterable[str]) -> Iterator[str]:
-    """Yield the dotted paths of a function's imports, and of the modules it uses."""
-    namespace = function.__globals__
-    yield from (path for _, path in _read_imports(read_nodes(function), namespace))
-    yield from filter(None, (_get_path(namespace.get(name)) for name in names))
+def _find_uncalled(nodes: Iterable[ast.AST]) -> Iterator[str]:
+    """Yield the names in uses like ``task.delay()`` and ``disconnect(receiver)``."""
+    for node in nodes:
+        match node:
+            case ast.Attribute(ast.Name(name) | ast.Attribute(attr=name)):
+                yield name
+            case ast.Call(ast.Attribute(attr="connect" | "disconnect")):
+                arguments = [*node.args, *(keyword.value for keyword in node.keywords)]
+                yield from (ast.unparse(item).split(".")[-1] for item in arguments)
+
+
+def _is_function(value: object) -> bool:
+    """Return whether a value is a function, or a decorator's stand-in for one."""
+    return callable(value) and not issubclass(type(value), type)
 
 
 def _read_imports(
@@ -99,8 +132,9 @@ def _get_path(value: Any) -> str:
 
 def _get_namespace(module: str) -> Namespace:
     """Return a module's global variables, which are empty if it isn't a module."""
-    if loaded := sys.modules.get(module):
-        return vars(loaded)
+    # A module can replace itself with any kind of object.
+    if module in sys.modules:
+        return getattr(sys.modules[module], "__dict__", {})
     spec = _find_spec(module)
     if spec is None:
         return {}
@@ -118,8 +152,8 @@ def _get_namespace(module: str) -> Namespace:
 def _find_spec(module: str) -> ModuleSpec | None:
     """Find a module like ``find_spec()``, but without importing its parent packages."""
     parent, _, name = module.rpartition(".")
-    if loaded := sys.modules.get(module):
-        return loaded.__spec__
+    if module in sys.modules:
+        return getattr(sys.modules[module], "__spec__", None)
     if not parent:
         return find_spec(name) if name else None
     package = _find_spec(parent)
@@ -128,17 +162,32 @@ def _find_spec(module: str) -> ModuleSpec | None:
 
 
 def _outline(tree: ast.Module, filename: str, namespace: Namespace) -> Namespace:
-    """Return a module's imports, literal constants, functions, and classes."""
-    imports = _read_imports(ast.walk(tree), namespace)
+    """Return what a module defines, as far as that's known without executing it."""
+    imports = list(_read_imports(ast.walk(tree), namespace))
     values: Namespace = {name: _Import(path) for name, path in imports}
+    values[_STAR] = [path.removesuffix(".*") for name, path in imports if name == _STAR]
     for node in tree.body:
         match node:
             case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(
                 ast.Name(name), _, ast.expr() as value
             ):
-                with suppress(ValueError, TypeError):  # It isn't a literal.
-                    values[name] = ast.literal_eval(value)
+                values[name] = _stand_in(value, namespace)
     return values | _define(compile(tree, filename, "exec"), namespace)
+
+
+def _stand_in(value: ast.expr, namespace: Namespace) -> object:
+    """Return a literal, a function that has the names in an alias, or ``None``."""
+    match value:
+        case (
+            ast.Name()
+            | ast.Attribute()
+            | ast.Call(ast.Name("partial") | ast.Attribute(attr="partial"))
+        ):
+            code = compile(f"lambda: {ast.unparse(value)}", "<alias>", "eval")
+            return _define(code, namespace)["<lambda>"]
+    with suppress(ValueError, TypeError):
+        return ast.literal_eval(value)
+    return None
 
 
 def _define(scope: CodeType, namespace: Namespace) -> Namespace:

@@ -155,6 +155,14 @@ class Code:
         """Return the kinds of value that an expression may evaluate to."""
         return {value.kind for value in self.evaluate(node)}
 
+    def get_models(self, node: ast.AST) -> set[ModelKey | None]:
+        """Return the models of an expression's values. An unknown one is ``None``."""
+        return {value.model for value in self.evaluate(node)}
+
+    def get_function(self, node: ast.AST) -> FunctionType:
+        """Return the function that a node is part of."""
+        return self._functions[node]
+
     def _is_new_row(self, node: ast.expr) -> bool:
         return isinstance(node, ast.Call) and self.get_kinds(node) == {Kind.NEW_ROW}
 

@@ -56,10 +56,11 @@ each_import = pytest.mark.parametrize(
         ("from acme import api", "pass", "api.{0}"),
         ("", "from acme.helpers import {0}", "{0}"),
         ("", "from acme.helpers import {0} as helper", "helper"),
-        ("import acme.helpers", "from acme.helpers import {0}", "{0}"),
+        ("import acme.helpers as _", "from acme.helpers import {0}", "{0}"),
         ("", "import acme.helpers as module", "module.{0}"),
         ("", "from acme.api import {0}", "{0}"),
         ("", "from acme.folder import api", "api.{0}"),
+        ("", "from acme.everything import {0}", "{0}"),
     ],
     ids=[
         "eager",
@@ -74,6 +75,7 @@ each_import = pytest.mark.parametrize(
         "inside-module",
         "inside-reexport",
         "inside-namespace-package",
+        "inside-star",
     ],
 )
 
@@ -88,6 +90,7 @@ def books_with_helpers(books: Books) -> Books:
     (package / "__init__.py").touch()
     (package / "helpers.py").write_text(HELPERS)
     (package / "api.py").write_text(API)
+    (package / "everything.py").write_text("from .helpers import *\nfrom json import *")
     (package / "folder" / "api.py").write_text(
         "from ..helpers import draw, empty, four, resave, resave_locked, update"
     )
@@ -188,18 +191,145 @@ def test_random_function_of_a_library_is_refused_under_any_name(
     assert "error[shared-default]" in done.stderr
 
 
-def test_default_that_uses_a_random_method_is_refused(books: Books) -> None:
+DICE = """
+from functools import partial
+from secrets import choice
+from django.utils.functional import LazyObject
+
+class Die:
+    def roll(self): return choice(range(6))
+    def count_sides(self): return 6
+
+class Loaded(Die): pass
+
+class Cup:
+    def __init__(self, source): self.source = source
+    def shake(self): return self.source(range(6))
+
+class Settings(LazyObject):
+    def _setup(self):
+        print("Evaluating the settings.")
+        self._wrapped = Die()
+
+roll = partial(choice, range(6))
+cup = Cup(choice)
+settings = Settings()
+"""
+
+
+@pytest.mark.parametrize(
+    ("outside", "inside", "call"),
+    [
+        ("from dice import Die", "pass", "Die().roll()"),
+        ("from dice import Loaded", "pass", "Loaded().roll()"),
+        ("from dice import cup", "pass", "cup.shake()"),
+        ("", "from dice import Die", "Die().roll()"),
+        ("", "from dice import roll", "roll()"),
+    ],
+)
+def test_default_that_uses_a_random_object_is_refused(
+    books: Books, outside: str, inside: str, call: str
+) -> None:
     books.deploy()
-    (books.project.folder / "dice.py").write_text(
-        "from secrets import choice\n"
-        "class Die:\n"
-        "    def roll(self): return choice(range(6))"
-    )
-    add_pin(books, "", "from dice import Die", "Die().roll()")
+    (books.project.folder / "dice.py").write_text(DICE)
+    add_pin(books, outside, inside, call)
 
     done = books.project.run("migrate", "--pre-deploy")
 
     assert "error[shared-default]" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("outside", "inside", "call"),
+    [
+        ("from dice import Die", "pass", "Die().count_sides()"),
+        ("from dice import settings", "pass", "settings.count_sides()"),
+        ("", "from dice import Die", "Die().count_sides()"),
+        ("", "import redis", "redis.Redis and 6"),
+    ],
+)
+def test_default_is_applied_if_it_leaves_an_objects_random_methods_alone(
+    books: Books, outside: str, inside: str, call: str
+) -> None:
+    books.deploy()
+    books.insert(title="Emma")
+    (books.project.folder / "dice.py").write_text(DICE)
+    add_pin(books, outside, inside, call)
+
+    done = books.project.run("migrate", "--pre-deploy")
+
+    assert done.returncode == 0, done.stderr
+    assert column("pin") == [6]
+
+
+def test_imported_lazy_object_is_not_evaluated(books: Books) -> None:
+    books.deploy()
+    (books.project.folder / "dice.py").write_text(DICE)
+    load = "import dice as _"
+    add_post_deploy_code(books, load, "from dice import settings", "settings")
+
+    done = books.project.run("migrate", "--pre-deploy")
+
+    assert done.returncode == 0, done.stderr
+    assert "Evaluating" not in done.stdout
+
+
+def test_module_may_replace_itself_with_an_object(books: Books) -> None:
+    books.deploy()
+    books.insert(title="Emma")
+    (books.project.folder / "conf.py").write_text(
+        "import sys, types; sys.modules[__name__] = types.SimpleNamespace(PIN=4)"
+    )
+    add_pin(books, "import conf as _", "from conf import PIN", "PIN")
+
+    done = books.project.run("migrate", "--pre-deploy")
+
+    assert done.returncode == 0, done.stderr
+    assert column("pin") == [4]
+
+
+@pytest.mark.parametrize(
+    "use", ["resave.delay", "models.signals.post_save.disconnect(resave) or print"]
+)
+def test_helper_that_is_only_queued_or_disconnected_is_accepted(
+    books_with_helpers: Books, use: str
+) -> None:
+    add_post_deploy_code(books_with_helpers, "", "from acme.helpers import resave", use)
+
+    done = books_with_helpers.project.run("migrate", "--pre-deploy")
+
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("outside", "inside"),
+    [("from locks import lock", "pass"), ("", "from locks import lock")],
+    ids=["eager", "inside"],
+)
+@pytest.mark.parametrize(("model", "is_refused"), [("Book", False), ("Counter", True)])
+def test_lock_in_a_helper_only_protects_its_own_model(
+    books_with_helpers: Books, outside: str, inside: str, model: str, is_refused: bool
+) -> None:
+    (books_with_helpers.project.folder / "locks.py").write_text(
+        "def lock(apps):\n"
+        f"    list(apps.get_model('shop.{model}').objects.select_for_update())"
+    )
+    code = f"""
+{outside}
+def code(apps, editor):
+    {inside}
+    lock(apps)
+    for book in apps.get_model("shop.Book").objects.all():
+        book.pages += 1
+        book.save()
+"""
+    stage = "stage = Stage.POST_DEPLOY"
+    write(books_with_helpers, 2, "migrations.RunPython(code)", stage, head=code)
+
+    done = books_with_helpers.project.run("migrate", "--pre-deploy")
+
+    assert ("error[stale-save]" in done.stderr) == is_refused
+    assert bool(done.returncode) == is_refused
 
 
 def test_checks_execute_neither_a_module_nor_its_package(
