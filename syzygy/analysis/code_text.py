@@ -9,7 +9,7 @@ import re
 import sys
 import warnings
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from string.templatelib import Template
@@ -125,7 +125,7 @@ class CodeReader:
         self._seen: dict[int, object] = {}
 
     @property
-    def values(self) -> Collection[object]:
+    def values(self) -> Iterable[object]:
         """The functions and all the other values that have been read."""
         return self._seen.values()
 

@@ -14,7 +14,7 @@ from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
 from inspect import CO_NEWLOCALS
-from types import CellType, CodeType, FunctionType, LazyImportType, ModuleType
+from types import CodeType, FunctionType, LazyImportType, ModuleType
 from typing import Any
 
 from syzygy.analysis.code_text import (
@@ -53,8 +53,9 @@ class ImportFollower:
         """Read what the functions import, and whatever that imports in turn."""
         # The list grows during the loop, as the reader comes across more functions.
         for function in self._reader.text.functions:
-            for value in self._find_imported(function):
-                self._reader.read(value)
+            if is_own(function.__module__, self._package):
+                for value in self._find_imported(function):
+                    self._reader.read(value)
 
     def _find_imported(self, function: FunctionType) -> Iterator[object]:
         nodes, names = read_nodes(function), sorted(get_names([function]))
@@ -77,7 +78,7 @@ class ImportFollower:
                 pending += [f"{source}.{name}" for source in namespace.get(_STAR, ())]
             elif origin := _get_path(value):
                 pending.append(origin)
-            elif not (name in uncalled and _is_function(value)):
+            elif not (name in uncalled and callable(value)):
                 yield value
             if self._get_namespace(path):  # Any name may be this module's attribute.
                 pending += [f"{path}.{attribute}" for attribute in names]
@@ -92,11 +93,6 @@ def _find_uncalled(nodes: Iterable[ast.AST]) -> Iterator[str]:
             case ast.Call(ast.Attribute(attr="connect" | "disconnect")):
                 arguments = [*node.args, *(keyword.value for keyword in node.keywords)]
                 yield from (ast.unparse(item).split(".")[-1] for item in arguments)
-
-
-def _is_function(value: object) -> bool:
-    """Return whether a value is a function, or a decorator's stand-in for one."""
-    return callable(value) and not issubclass(type(value), type)
 
 
 def _read_imports(
@@ -190,18 +186,13 @@ def _stand_in(value: ast.expr, namespace: Namespace) -> object:
     return None
 
 
-def _define(scope: CodeType, namespace: Namespace) -> Namespace:
-    """Return the functions and classes in a module or class, without any decorators."""
-    definitions: Namespace = {}
-    for code in scope.co_consts:
-        if not isinstance(code, CodeType):
-            continue
-        name = code.co_name
-        if code.co_flags & CO_NEWLOCALS:
-            closure = tuple(CellType() for _ in code.co_freevars)
-            definitions[name] = FunctionType(code, namespace, closure=closure)
-        else:
-            methods = _define(code, namespace)
-            module = {"__module__": namespace["__name__"]}
-            definitions[name] = type(name, (), methods | module)
-    return definitions
+def _define(module: CodeType, namespace: Namespace) -> Namespace:
+    """Return the functions that compiled code defines, without their decorators."""
+    return {
+        code.co_name: FunctionType(code, namespace)
+        for code in module.co_consts
+        # The body of a class doesn't have this flag.
+        if isinstance(code, CodeType) and code.co_flags & CO_NEWLOCALS
+        # Only a lambda inside a comprehension would need a closure here.
+        if not code.co_freevars
+    }

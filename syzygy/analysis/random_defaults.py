@@ -3,11 +3,8 @@
 import re
 from collections.abc import Iterator
 from functools import partial
-from inspect import getattr_static
 from types import BuiltinFunctionType, FunctionType
-from typing import cast
 
-from django.db.models import Model
 from django.utils.functional import LazyObject
 
 from syzygy.analysis.code_text import CodeReader, CodeText, is_library
@@ -31,16 +28,13 @@ def _find_names(default: object) -> Iterator[str]:
     """Yield the names that a default and its helpers use, whatever their aliases."""
     function = default.func if isinstance(default, partial) else default
     yield getattr(function, "__name__", "")
-    package, _, _ = str(getattr(function, "__module__", "")).partition(".")
-    reader = CodeReader(CodeText(), reads_objects=False)
+    reader = _Reader(CodeText())
     reader.read(default)
+    # An imported object has many methods that the default doesn't call.
+    reader.reads_objects = False
+    package, _, _ = str(getattr(function, "__module__", "")).partition(".")
     imports = ImportFollower(reader, package)
-    # Each helper or method may lead to more of them.
-    count = 0
-    while count < len(reader.values):
-        count = len(reader.values)
-        imports.follow()
-        _read_used_attributes(reader)
+    imports.follow()
     yield from reader.text.names
     # A library's code isn't read, so only its origin shows that a function is random,
     # as with "from secrets import choice".
@@ -54,14 +48,9 @@ def _find_names(default: object) -> Iterator[str]:
             yield from (value.__module__, value.__name__)
 
 
-def _read_used_attributes(reader: CodeReader) -> None:
-    """Read the attributes that the code names, in the classes and objects that it uses.
+class _Reader(CodeReader):
+    """A reader that skips lazy objects, such as settings that are stored in Redis."""
 
-    An object's other methods may well be random, without affecting the default.
-    """
-    names = {"__call__", "__init__", "__new__", *reader.text.names}
-    for value in list(reader.values):
-        cls = cast("type", value) if issubclass(type(value), type) else type(value)
-        if not (is_library(cls.__module__) or issubclass(cls, LazyObject | Model)):
-            for name in names:
-                reader.read(getattr_static(value, name, None))
+    def read(self, value: object) -> None:
+        if not issubclass(type(value), LazyObject):
+            super().read(value)

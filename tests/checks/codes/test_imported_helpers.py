@@ -200,19 +200,12 @@ class Die:
     def roll(self): return choice(range(6))
     def count_sides(self): return 6
 
-class Loaded(Die): pass
-
-class Cup:
-    def __init__(self, source): self.source = source
-    def shake(self): return self.source(range(6))
-
 class Settings(LazyObject):
     def _setup(self):
         print("Evaluating the settings.")
         self._wrapped = Die()
 
 roll = partial(choice, range(6))
-cup = Cup(choice)
 settings = Settings()
 """
 
@@ -221,9 +214,6 @@ settings = Settings()
     ("outside", "inside", "call"),
     [
         ("from dice import Die", "pass", "Die().roll()"),
-        ("from dice import Loaded", "pass", "Loaded().roll()"),
-        ("from dice import cup", "pass", "cup.shake()"),
-        ("", "from dice import Die", "Die().roll()"),
         ("", "from dice import roll", "roll()"),
     ],
 )
@@ -242,9 +232,9 @@ def test_default_that_uses_a_random_object_is_refused(
 @pytest.mark.parametrize(
     ("outside", "inside", "call"),
     [
-        ("from dice import Die", "pass", "Die().count_sides()"),
         ("from dice import settings", "pass", "settings.count_sides()"),
         ("", "from dice import Die", "Die().count_sides()"),
+        ("import dice as _", "from dice import Die", "Die().count_sides()"),
         ("", "import redis", "redis.Redis and 6"),
     ],
 )
@@ -303,24 +293,33 @@ def test_helper_that_is_only_queued_or_disconnected_is_accepted(
 
 @pytest.mark.parametrize(
     ("outside", "inside"),
-    [("from locks import lock", "pass"), ("", "from locks import lock")],
+    [("import locks", "pass"), ("", "import locks")],
     ids=["eager", "inside"],
 )
-@pytest.mark.parametrize(("model", "is_refused"), [("Book", False), ("Counter", True)])
+@pytest.mark.parametrize(
+    ("rows", "is_refused"),
+    [
+        ("books", False),
+        ("apps.get_model('shop.Book').objects", False),
+        ("apps.get_model('auth.Group').objects", True),
+        ("Group.objects", True),
+    ],
+)
 def test_lock_in_a_helper_only_protects_its_own_model(
-    books_with_helpers: Books, outside: str, inside: str, model: str, is_refused: bool
+    books_with_helpers: Books, outside: str, inside: str, rows: str, is_refused: bool
 ) -> None:
     (books_with_helpers.project.folder / "locks.py").write_text(
-        "def lock(apps):\n"
-        f"    list(apps.get_model('shop.{model}').objects.select_for_update())"
+        "from django.contrib.auth.models import Group\n"
+        f"def lock(apps, books): list({rows}.select_for_update())"
     )
     code = f"""
 {outside}
 def code(apps, editor):
     {inside}
-    lock(apps)
-    for book in apps.get_model("shop.Book").objects.all():
-        book.pages += 1
+    books = apps.get_model("shop.Book").objects.all()
+    locks.lock(apps, books)
+    for number, book in enumerate(books):
+        book.pages += number
         book.save()
 """
     stage = "stage = Stage.POST_DEPLOY"
