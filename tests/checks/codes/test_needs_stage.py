@@ -192,7 +192,9 @@ def test_sql_that_leaves_existing_rows_alone_is_accepted(
     [
         "Book.objects.filter(title='').delete()",
         "Book.objects.filter(title='').update(title=F('id'))",
-        "editor.execute(\"UPDATE shop_book SET title = id WHERE title = ''\")",
+        # On MySQL, Django doesn't allow editor.execute() in an atomic RunPython.
+        "editor.connection.cursor().execute("
+        "\"UPDATE shop_book SET title = id WHERE title = ''\")",
     ],
 )
 def test_clean_up_in_the_file_of_its_constraint_needs_no_stage(
