@@ -28,6 +28,12 @@ def read_missing_table() -> Any:
     return query("SELECT max(id) FROM shop_missing")
 
 
+def make_pin() -> int:
+    from secrets import randbelow as draw
+
+    return draw(2**31)
+
+
 class EncodedField(models.CharField):
     """Stores more characters than ``max_length``, like an encrypted field."""
 
@@ -181,6 +187,18 @@ def test_removed_unique_field_is_filled_for_a_rollback(
     migrate("--pre-deploy", "--rollback-to", old_release())
 
     assert None not in column("token")
+
+
+def test_rows_never_share_a_random_default_that_is_imported_late(books: Books) -> None:
+    books.deploy(pin=models.IntegerField(default=make_pin))
+    books.add(migrations.RemoveField("Book", "pin"))
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('new'), ('release')")
+    assert column("pin") == [None, None]
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert len(set(column("pin")) - {None}) == 2
 
 
 @both_pipelines
