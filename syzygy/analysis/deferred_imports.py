@@ -168,6 +168,9 @@ def _outline(tree: ast.Module, filename: str, namespace: Namespace) -> Namespace
                 ast.Name(name), _, ast.expr() as value
             ):
                 values[name] = _stand_in(value, namespace)
+            case ast.FunctionDef():
+                # Python would nest a generic function in its type parameters' scope.
+                node.type_params = []
     return values | _define(compile(tree, filename, "exec"), namespace)
 
 

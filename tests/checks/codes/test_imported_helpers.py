@@ -1,5 +1,7 @@
 """The checks find a loss in one of the project's helpers, however it's imported."""
 
+import re
+
 import pytest
 from django.db.models import IntegerField
 
@@ -145,6 +147,54 @@ def test_safe_helper_is_applied_whatever_else_its_module_defines(
     assert column("pages") == [2]
 
 
+@pytest.mark.parametrize(
+    ("outside", "inside"),
+    [
+        ("from jobs import run", "pass"),
+        ("", "from jobs import run"),
+        ("import jobs as _", "from jobs import run"),
+    ],
+    ids=["eager", "inside", "inside-loaded"],
+)
+@pytest.mark.parametrize(
+    "definition",
+    ["@cache\ndef run", "@lru_cache(maxsize=1)\ndef run", "def run[T]"],
+    ids=["cache", "lru_cache", "generic"],
+)
+@pytest.mark.parametrize(
+    ("helper", "errors", "pages"),
+    [
+        ("resave", ["stale-save"], 1),
+        ("empty", ["emptied-table"], 1),
+        ("update", [], 2),
+        ("resave_locked", [], 2),
+    ],
+)
+def test_cached_or_generic_helper_is_read_like_any_other(
+    books_with_helpers: Books,
+    outside: str,
+    inside: str,
+    definition: str,
+    *,
+    helper: str,
+    errors: list[str],
+    pages: int,
+) -> None:
+    project = books_with_helpers.project
+    (project.folder / "jobs.py").write_text(
+        f"from functools import cache, lru_cache\nfrom acme.helpers import {helper}\n"
+        f"{definition}(apps, editor): {helper}(apps, editor)"
+    )
+    add_post_deploy_code(books_with_helpers, outside, inside, "run")
+
+    done = project.run("migrate", "--pre-deploy")
+    if not done.returncode:
+        project.run("migrate")
+
+    assert re.findall(r"error\[(.+?)\]", done.stderr) == errors
+    assert column("pages") == [pages]
+
+
 @each_import
 def test_default_with_a_random_helper_is_refused(
     books_with_helpers: Books, outside: str, inside: str, name: str
@@ -211,35 +261,18 @@ settings = Settings()
 
 
 @pytest.mark.parametrize(
-    ("outside", "inside", "call"),
+    ("outside", "inside", "call", "is_refused"),
     [
-        ("from dice import Die", "pass", "Die().roll()"),
-        ("", "from dice import roll", "roll()"),
+        ("from dice import Die", "pass", "Die().roll()", True),
+        ("", "from dice import roll", "roll()", True),
+        ("from dice import settings", "pass", "settings.count_sides()", False),
+        ("", "from dice import Die", "Die().count_sides()", False),
+        ("import dice as _", "from dice import Die", "Die().count_sides()", False),
+        ("", "import redis", "redis.Redis and 6", False),
     ],
 )
-def test_default_that_uses_a_random_object_is_refused(
-    books: Books, outside: str, inside: str, call: str
-) -> None:
-    books.deploy()
-    (books.project.folder / "dice.py").write_text(DICE)
-    add_pin(books, outside, inside, call)
-
-    done = books.project.run("migrate", "--pre-deploy")
-
-    assert "error[shared-default]" in done.stderr
-
-
-@pytest.mark.parametrize(
-    ("outside", "inside", "call"),
-    [
-        ("from dice import settings", "pass", "settings.count_sides()"),
-        ("", "from dice import Die", "Die().count_sides()"),
-        ("import dice as _", "from dice import Die", "Die().count_sides()"),
-        ("", "import redis", "redis.Redis and 6"),
-    ],
-)
-def test_default_is_applied_if_it_leaves_an_objects_random_methods_alone(
-    books: Books, outside: str, inside: str, call: str
+def test_default_that_uses_an_object_is_refused_for_its_random_methods(
+    books: Books, outside: str, inside: str, call: str, is_refused: bool
 ) -> None:
     books.deploy()
     books.insert(title="Emma")
@@ -248,8 +281,11 @@ def test_default_is_applied_if_it_leaves_an_objects_random_methods_alone(
 
     done = books.project.run("migrate", "--pre-deploy")
 
-    assert done.returncode == 0, done.stderr
-    assert column("pin") == [6]
+    if is_refused:
+        assert "error[shared-default]" in done.stderr
+    else:
+        assert done.returncode == 0, done.stderr
+        assert column("pin") == [6]
 
 
 def test_imported_lazy_object_is_not_evaluated(books: Books) -> None:
