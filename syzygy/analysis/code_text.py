@@ -115,7 +115,7 @@ class CodeReader:
     """Fill a :class:`CodeText` from functions and the helpers and constants they use.
 
     If ``reads_objects`` is false, don't look inside the classes and instances that the
-    functions use. Only follow calls, including those through ``functools.cache()``.
+    functions use.
     """
 
     def __init__(self, text: CodeText, *, reads_objects: bool = True) -> None:
@@ -166,7 +166,7 @@ class CodeReader:
                 return [value.__func__, getattr(value, "__self__", None)]
             case FunctionType():
                 return self._read_function(value)
-        return _get_attributes(value) if self.reads_objects else [unwrap_cache(value)]
+        return _get_attributes(value) if self.reads_objects else []
 
     def _read_function(self, function: FunctionType) -> Iterator[object]:
         """Record the names in a function and yield the values it uses."""
@@ -195,13 +195,6 @@ def get_lazy_path(lazy_import: object) -> str:
     # Only its repr has the path: <lazy_import 'shop.moving.copy'>.
     _, path, _ = repr(lazy_import).split("'")
     return path
-
-
-def unwrap_cache(value: object) -> FunctionType | None:
-    """Return the function behind ``functools.cache()`` or ``lru_cache()``, if any."""
-    if type(value).__module__ != "functools":
-        return None
-    return getattr(value, "__wrapped__", None)
 
 
 def read_nodes(function: FunctionType) -> list[ast.AST]:

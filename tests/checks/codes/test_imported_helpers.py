@@ -195,6 +195,63 @@ def test_cached_or_generic_helper_is_read_like_any_other(
     assert column("pages") == [pages]
 
 
+CACHED_LOOKUP = """
+import secrets
+from functools import cache
+
+@cache
+def get_book(apps, title):
+    books = apps.get_model("shop", "Book").objects
+    book, created = books.get_or_create(title=title)
+    if created:
+        book.pages = 2
+        book.save()
+    return book
+
+@cache
+def get_pin():
+    return 4 or secrets.randbelow(10000)
+"""
+
+
+@pytest.mark.parametrize(
+    ("stage", "statement", "pages"),
+    [
+        ("PRE_DEPLOY", "get_book(apps, 'Dune')", [1, 2]),
+        ("POST_DEPLOY", "books.update(pages=3); get_book.cache_clear()", [3]),
+    ],
+    ids=["seed", "cleared"],
+)
+def test_cached_lookup_that_saves_its_new_row_is_applied(
+    books_with_helpers: Books, stage: str, statement: str, pages: list[int]
+) -> None:
+    code = f"""{CACHED_LOOKUP}
+def code(apps, editor):
+    books = apps.get_model("shop", "Book").objects
+    {statement}
+"""
+    operation = "migrations.RunPython(code)"
+    write(books_with_helpers, 2, operation, f"stage = Stage.{stage}", head=code)
+
+    before = books_with_helpers.project.run("migrate", "--pre-deploy")
+    after = books_with_helpers.project.run("migrate")
+
+    assert (before.returncode, after.returncode) == (0, 0), before.stderr + after.stderr
+    assert column("pages") == pages
+
+
+def test_default_that_is_cached_is_meant_to_be_shared(books: Books) -> None:
+    books.deploy()
+    books.insert(title="Emma")
+    (books.project.folder / "lookup.py").write_text(CACHED_LOOKUP)
+    add_pin(books, "import lookup as _", "from lookup import get_pin", "get_pin()")
+
+    done = books.project.run("migrate", "--pre-deploy")
+
+    assert done.returncode == 0, done.stderr
+    assert column("pin") == [4]
+
+
 @each_import
 def test_default_with_a_random_helper_is_refused(
     books_with_helpers: Books, outside: str, inside: str, name: str
