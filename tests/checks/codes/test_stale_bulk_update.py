@@ -18,12 +18,9 @@ from tests.support.sql import column, execute
 ADD_SLUG = 'migrations.AddField("book", "slug", models.TextField(default=""))'
 RUN_PYTHON_CODE = "migrations.RunPython(code, migrations.RunPython.noop)"
 CODE_TEMPLATE = """
-import functools
-
 OLD, NEW = ["title"], ["slug"]
 
-@functools.cache
-def unreadable(text): return text
+def unreadable(text): return eval("text")
 
 def code(apps, editor):
     Book = apps.get_model("shop", "Book")
