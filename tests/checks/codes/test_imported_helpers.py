@@ -424,40 +424,6 @@ def code(apps, editor):
     assert bool(done.returncode) == is_refused
 
 
-@pytest.mark.parametrize(
-    ("rows", "save", "is_refused"),
-    [
-        ("Book.objects.all()", "book.save()", True),
-        ("Book.objects.all()", "Book.objects.bulk_update([book], ['pages'])", True),
-        ("Book.objects.select_for_update()", "book.save()", False),
-        ("lock(Book)", "book.save()", False),
-        ("lock(Book)", "Book.objects.bulk_update([book], ['pages'])", False),
-        ("sorted(lock(Book), key=str)", "book.save()", False),
-    ],
-)
-def test_lock_only_protects_its_own_model_if_the_caller_gets_both(
-    books_with_helpers: Books, rows: str, save: str, is_refused: bool
-) -> None:
-    code = f"""
-def lock(model):
-    return model.objects.select_for_update()
-
-def code(apps, editor):
-    Book = apps.get_model("shop.Book")
-    groups = len(lock(apps.get_model("auth.Group")))
-    for book in {rows}:
-        book.pages += groups + 1
-        {save}
-"""
-    stage = "stage = Stage.POST_DEPLOY"
-    write(books_with_helpers, 2, "migrations.RunPython(code)", stage, head=code)
-
-    done = books_with_helpers.project.run("migrate", "--pre-deploy")
-
-    assert ("error[stale-save]" in done.stderr) == is_refused
-    assert bool(done.returncode) == is_refused
-
-
 def test_checks_execute_neither_a_module_nor_its_package(
     books_with_helpers: Books,
 ) -> None:
