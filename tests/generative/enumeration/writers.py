@@ -154,7 +154,9 @@ class Writers:
         advice = re.search(r'db_column="\w+"', report.error)
         if advice and "field" in design:
             part = design["field"]
-            field = add_argument(part.field, advice[0])
+            # If a primary key was removed, the advice is for the automatic one.
+            declared = part.field or "id = BigAutoField(primary_key=True)"
+            field = add_argument(declared, advice[0])
             design = {**design, "field": replace(part, field=field)}
             report = self._make_migrations(writer, render(design), files)
         if report.status is not Status.SUCCEEDED:
