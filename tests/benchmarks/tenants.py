@@ -8,7 +8,7 @@ includes the server's work. CPU time doesn't, but it's less affected by a busy m
 
 Deploying a change takes longer than with django-tenants alone. Two plain commands
 already take almost twice as long as one, and each tenant also gets a journal and a
-lock. The limit is about a third higher than the ratio in ``docs/speed.rst``.
+lock. The limit allows for variation around the ratio in ``docs/speed.rst``.
 
 Syzygy then deploys to more tenants on its own. The time per tenant mustn't grow, as it
 would if a query read every tenant's catalog.
