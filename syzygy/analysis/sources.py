@@ -3,9 +3,9 @@
 import re
 from collections.abc import Iterator
 
-from syzygy.analysis.dynamic_code import COPIES
 from syzygy.analysis.sql.actions import get_plain_name
 from syzygy.analysis.sql.text import NAME, QUALIFIED_NAME, ParsedStatement
+from syzygy.analysis.sql.writes import COPIES
 
 # A query's FROM clause. "a IS DISTINCT FROM b" is only a comparison.
 _FROM_CLAUSE = (

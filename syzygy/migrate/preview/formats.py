@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from django.db.migrations import Migration
 
-from syzygy.analysis.dynamic_code import explain_sql
 from syzygy.analysis.operation_info import analyze, analyze_migration
 from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Work
+from syzygy.analysis.sql.writes import explain_sql
 from syzygy.database.backends.statements import TableSize
 from syzygy.diagnostics import Diagnostic, Layout, Level, Prose, render
 from syzygy.diagnostics.layout import diagnostics_as_json

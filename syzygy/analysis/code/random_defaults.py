@@ -7,8 +7,8 @@ from types import BuiltinFunctionType, FunctionType
 
 from django.utils.functional import LazyObject
 
-from syzygy.analysis.code_text import CodeReader, CodeText, is_library
-from syzygy.analysis.deferred_imports import ImportFollower
+from syzygy.analysis.code.code_text import CodeReader, CodeText, is_library
+from syzygy.analysis.code.deferred_imports import ImportFollower
 
 # The names of functions and modules that generate random values.
 _RANDOM = re.compile(

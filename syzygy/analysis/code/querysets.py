@@ -11,7 +11,7 @@ from enum import Enum, auto
 from types import FunctionType
 from typing import NamedTuple
 
-from syzygy.analysis.code_text import read_nodes
+from syzygy.analysis.function_source import read_nodes
 from syzygy.analysis.states import ModelKey
 
 _MANAGERS = {"objects", "_base_manager", "_default_manager"}

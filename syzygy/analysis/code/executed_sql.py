@@ -3,8 +3,8 @@
 import ast
 from collections.abc import Iterable
 
-from syzygy.analysis.code_text import CodeText
-from syzygy.analysis.dynamic_code import find_executed_sql
+from syzygy.analysis.code.code_text import CodeText
+from syzygy.analysis.code.dynamic_code import find_executed_sql
 from syzygy.analysis.sql.text import ParsedStatement, parse
 
 # Stands for a part of a statement that's computed at runtime.

@@ -17,13 +17,8 @@ from inspect import CO_NEWLOCALS
 from types import CodeType, FunctionType, LazyImportType, ModuleType
 from typing import Any
 
-from syzygy.analysis.code_text import (
-    CodeReader,
-    get_lazy_path,
-    get_names,
-    is_own,
-    read_nodes,
-)
+from syzygy.analysis.code.code_text import CodeReader, get_lazy_path, get_names, is_own
+from syzygy.analysis.function_source import read_nodes
 from syzygy.analysis.migration_files import read_file
 
 Namespace = dict[str, Any]
