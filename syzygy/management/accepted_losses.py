@@ -4,14 +4,15 @@ import shlex
 from collections.abc import Iterable, Iterator
 from functools import partial
 
-from syzygy.checks.migrate import late_jobs
+from syzygy.checks.migrate.late_jobs import find_late_jobs
 from syzygy.checks.migrate.losses import Loss, make_refusal
+from syzygy.checks.migrate.repeated_copies import find_repeated_copies
 from syzygy.constants import Stage
 from syzygy.management.migrate_options import Options
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.reports import next_commands
 from syzygy.utils.output import format_database_options, format_migration
-lazy from syzygy.checks.migrate import rollbacks
+lazy from syzygy.checks.migrate.rollbacks import find_rollback_losses
 
 
 def find_losses(planner: Planner, options: Options) -> Iterator[Loss]:
@@ -20,9 +21,10 @@ def find_losses(planner: Planner, options: Options) -> Iterator[Loss]:
     if options["prune"] or selection.only_records or not planner.database.is_deployment:
         return
     format_for_stage = partial(format_command, options)
-    yield from late_jobs.find_losses(planner, format_for_stage)
+    yield from find_late_jobs(planner, format_for_stage)
+    yield from find_repeated_copies(planner)
     if selection.goes_back:
-        yield from rollbacks.find_losses(planner, format_for_stage)
+        yield from find_rollback_losses(planner, format_for_stage)
 
 
 def refuse_losses(losses: Iterable[Loss], options: Options) -> None:

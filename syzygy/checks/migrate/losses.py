@@ -1,7 +1,8 @@
 """Refuse a rollback, or a command that runs against one, if it may lose data.
 
-Unlike the losses in ``checks/losses.py``, these follow from the order of the commands
-rather than from a file. So they're accepted for one command, with ``--accept-loss``.
+Unlike the losses in ``checks/known_losses.py``, these follow from the order of the
+commands rather than from a file. So they're accepted for one command, with
+``--accept-loss``.
 """
 
 from collections.abc import Iterable

@@ -30,7 +30,7 @@ _USE_DOWNTIME = (
 )
 
 
-def find_losses(
+def find_known_losses(
     deployment: CheckedDeployment, *, has_old_release: bool = True
 ) -> list[Finding]:
     """Return the known losses that the user hasn't accepted, in any app.
