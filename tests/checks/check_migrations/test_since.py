@@ -365,6 +365,42 @@ def test_edit_is_reported_although_git_does_not_look_at_the_file(
     assert find_codes(report, "error", "warning") == ["edited-migration"]
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "codes"),
+    [
+        ("(apps, editor)", "(apps, _editor)", []),
+        ("*args", "*_args", []),
+        ("lambda apps, unused", "lambda _apps, _unused", []),
+        ("(apps, editor)", "(editor, apps)", ["edited-migration"]),
+        ("(apps, editor)", "(_apps, editor)", ["edited-migration"]),
+    ],
+    ids=["unused", "star", "lambda", "swapped", "used"],
+)
+def test_renamed_argument_is_only_an_edit_if_it_is_used(
+    repository: Project, old: str, new: str, codes: list[str]
+) -> None:
+    source = """\
+from django.db import migrations
+def count(apps, editor):
+    apps.get_model("shop", "Book").objects.count()
+def skip(*args):
+    pass
+class Migration(migrations.Migration):
+    dependencies = [("shop", "0001_initial")]
+    operations = [
+        migrations.RunPython(count, skip),
+        migrations.RunPython(count, lambda apps, unused: None),
+    ]
+"""
+    repository.write("shop", "0002_count", source)
+    commit()
+    repository.write("shop", "0002_count", source.replace(old, new))
+
+    report = run("check_migrations", "--since", "main")
+
+    assert find_codes(report, "error", "warning") == codes
+
+
 def test_migration_that_is_a_symbolic_link_is_not_edited(repository: Project) -> None:
     """Git stores the text "_shared.py", which is also valid Python."""
     initial = repository.path("shop", "0001_initial")
