@@ -1,66 +1,45 @@
-"""Read the Python code in users' migrations, without running it.
+"""Read the code in users' migrations, without running it.
 
-Import from this package rather than from its modules.
+Import from this package rather than from its modules. Start with ``reading.py``, whose
+``read_operation()`` gives one result for an operation and a direction.
 
-- ``code_text.py`` collects the names and strings in an operation's code, and
-  ``dynamic_code.py`` detects code that may use fields without naming them.
-- ``deferred_imports.py`` reads the helpers that code only imports when it runs, and
-  ``random_defaults.py`` recognizes a default that's meant to be random.
+These modules find the code:
+
+- ``layers.py`` follows it into its helpers, and ``code_text.py`` collects their names
+  and strings.
+- ``deferred_imports.py`` finds the helpers that it only imports when it runs.
+- ``dynamic_code.py`` detects code that may use fields without naming them.
+
+These say what it does:
+
 - ``querysets.py`` follows rows through Python code, and ``executed_sql.py`` finds the
   SQL that it runs.
+- ``row_effects.py`` tells how it changes rows, ``saves.py`` whether it writes back rows
+  that it has loaded, and ``field_uses.py`` which fields it assigns or tests.
+- ``random_defaults.py`` recognizes a default that's meant to be random.
 """
 
-from syzygy.analysis.code.code_text import (
-    CodeReader,
-    CodeText,
-    get_names,
-    is_library,
-    is_own,
-    may_change_schema,
-    read_arguments,
-    read_names,
-    read_words,
-)
-from syzygy.analysis.code.dynamic_code import (
-    Explanation,
-    Reach,
-    computes_model_names,
-    explain_python,
-)
-lazy from syzygy.analysis.code.deferred_imports import ImportFollower
-lazy from syzygy.analysis.code.executed_sql import find_statements, runs_sql_from_file
-lazy from syzygy.analysis.code.querysets import (
-    LOADED_ROWS,
-    PLAIN,
-    QUERYSETS,
-    Code,
-    Kind,
-    Value,
-)
+from syzygy.analysis.code.code_text import CodeText
+from syzygy.analysis.code.dynamic_code import Reach
+from syzygy.analysis.code.layers import Layer
+from syzygy.analysis.code.reading import read_operation, read_words
+lazy from syzygy.analysis.code.executed_sql import runs_sql_from_file
+lazy from syzygy.analysis.code.field_uses import find_assigned, tests_for_null
 lazy from syzygy.analysis.code.random_defaults import is_random
+lazy from syzygy.analysis.code.row_effects import RowEffects
+lazy from syzygy.analysis.code.saves import Save, find_unlocked_saves
 
 __all__ = [
-    "LOADED_ROWS",
-    "PLAIN",
-    "QUERYSETS",
-    "Code",
-    "CodeReader",
     "CodeText",
-    "Explanation",
-    "ImportFollower",
-    "Kind",
+    "Layer",
     "Reach",
-    "Value",
-    "computes_model_names",
-    "explain_python",
-    "find_statements",
-    "get_names",
-    "is_library",
-    "is_own",
+    "RowEffects",
+    "Save",
+    "find_assigned",
+    "find_unlocked_saves",
     "is_random",
-    "may_change_schema",
-    "read_arguments",
-    "read_names",
+    "read_operation",
     "read_words",
     "runs_sql_from_file",
+    "tests_for_null",
 ]

@@ -24,16 +24,6 @@ from syzygy import third_party
 # Don't mistake ORDER BY and GROUP BY for fields named "order" and "group".
 _CLAUSES = re.compile(r"\b(?:ORDER|GROUP)\s+BY\b", re.IGNORECASE)
 _LIBRARIES = {"django", "syzygy", *sys.stdlib_module_names}
-# Functions that let Python code run SQL, or drop or rename part of the schema.
-_CHANGING_SCHEMA = {
-    "alter_db_table",
-    "alter_field",
-    "call_command",
-    "database_forwards",
-    "delete_model",
-    "execute",
-    "remove_field",
-}
 
 
 @dataclass
@@ -56,6 +46,13 @@ class CodeText:
     # module may rely on being imported after the earlier migrations have run.
     lazy_imports: list[str] = field(default_factory=list)
 
+    @property
+    def has_batch_loop(self) -> bool:
+        """Whether the code uses Syzygy's ``for_each_batch()``."""
+        if any(function.__name__ == "for_each_batch" for function in self.functions):
+            return False  # The project has its own function of that name.
+        return "for_each_batch" in self.names
+
     def add_string(self, text: str) -> None:
         """Add a Python string or an SQL statement, along with the words in it."""
         self.strings.add(text.lower())
@@ -76,35 +73,6 @@ def _find_words(text: str) -> set[str]:
         words = set(re.findall(r"\w+", _CLAUSES.sub(" ", text).lower()))
     parts = {part for word in words if "__" in word for part in word.split("__")}
     return words | (parts - {""})
-
-
-def read_names(function: object) -> set[str]:
-    """Return a callable's name, plus every name that it and its helpers use."""
-    text = CodeText()
-    CodeReader(text).read(function)
-    if isinstance(function, partial):
-        function = function.func
-    return {getattr(function, "__name__", ""), *text.names}
-
-
-def may_change_schema(function: object) -> bool:
-    """Return whether a ``RunPython`` function may run SQL or edit the schema."""
-    return not _CHANGING_SCHEMA.isdisjoint(read_names(function))
-
-
-def read_words(operation: Operation) -> set[str]:
-    """Return the lowercase words in an operation's arguments.
-
-    This covers its SQL and Python code, both forward and reverse.
-    """
-    return read_arguments(operation).words
-
-
-def read_arguments(operation: Operation) -> CodeText:
-    """Return the names and strings found in all of an operation's arguments."""
-    text = CodeText()
-    CodeReader(text).read([*vars(operation).values()])
-    return text
 
 
 class CodeReader:

@@ -19,7 +19,7 @@ def read_code(migration: Migration) -> set[str]:
     words: set[str] = set()
     for info in analyze_migration(migration):
         if info.is_about_rows and not info.is_instance("Backfill"):
-            words |= read_words(info.operation)
+            words |= read_words(info)
     return words
 
 

@@ -1,0 +1,71 @@
+"""Find out how Python code or SQL uses a field, beyond naming it."""
+
+import ast
+import re
+from collections.abc import Iterator
+from types import FunctionType
+
+from syzygy.analysis.code.code_text import CodeText
+from syzygy.analysis.function_source import read_nodes
+
+# The columns in "SET a = 1, b = 2", "SET (a, b) = ..." and "INSERT INTO t (a, b)".
+_ASSIGNED_COLUMNS = re.compile(
+    r"(?:\bset\s|,)\s*([\w.\"`]+)\s*=|\b(?:set|into\s+[^\s(]+)\s*\(([^)]*)"
+)
+# Calls whose keyword arguments filter rows rather than assign values.
+_FILTERS = {"Q", "When", "exclude", "filter", "get"}
+# Matches the ways that SQL and Python code test whether a field is NULL.
+_TEST_FOR_NULL = r"""(?ix)
+    \b {field} __isnull
+    | \b {field} \W+ (is \s+ (not \s+)?)? (null|none) \b
+    | \b (coalesce|ifnull) \s* \( [^,]* \b {field} \b
+"""
+
+
+def find_assigned(text: CodeText) -> set[str]:
+    """Return the lowercase names that the code clearly assigns values to."""
+    names = []
+    for string in text.strings:
+        for column, columns in _ASSIGNED_COLUMNS.findall(string):
+            names += re.findall(r"\w+", column or columns)
+    for function in text.functions:
+        names += _find_assigned(function)
+    return {name.lower() for name in names}
+
+
+def _find_assigned(function: FunctionType) -> Iterator[str]:
+    """Yield the names that a function may be copying values into.
+
+    These are assigned attributes, dict keys, and keyword arguments, like ``code`` in
+    ``update(code=F("sku"))``. A keyword argument doesn't count if its value is a
+    constant or if it's passed to a call that selects rows, such as ``filter()``.
+    """
+    for node in read_nodes(function):
+        match node:
+            case ast.Attribute(ctx=ast.Store()):
+                yield node.attr
+            case ast.Call() if ast.unparse(node.func).split(".")[-1] not in _FILTERS:
+                yield from (
+                    keyword.arg
+                    for keyword in node.keywords
+                    if keyword.arg and not isinstance(keyword.value, ast.Constant)
+                )
+            case ast.Dict(keys=keys):
+                yield from (str(k.value) for k in keys if isinstance(k, ast.Constant))
+
+
+def tests_for_null(text: CodeText, name: str, column: str) -> bool:
+    """Return whether the code compares a field with NULL, in any way."""
+    return _search(text, _TEST_FOR_NULL, name, column)
+
+
+def _search(text: CodeText, pattern: str, *names: str) -> bool:
+    """Search the code's strings, comparisons, and calls for a use of a field."""
+    expressions = [
+        ast.unparse(node)
+        for function in text.functions
+        for node in read_nodes(function)
+        if isinstance(node, ast.Compare | ast.Call)
+    ]
+    pattern = pattern.format(field=f"({'|'.join(map(re.escape, names))})")
+    return any(re.search(pattern, item) for item in [*text.strings, *expressions])

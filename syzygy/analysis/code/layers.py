@@ -1,0 +1,124 @@
+"""Follow an operation's code into its helpers, and say where that isn't enough."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
+from inspect import getattr_static
+from itertools import product
+from types import FunctionType, ModuleType
+from typing import cast
+
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ModelState
+
+from syzygy.analysis.code.code_text import CodeReader, CodeText, get_names, is_own
+from syzygy.analysis.code.deferred_imports import ImportFollower
+from syzygy.analysis.code.dynamic_code import Explanation, explain_python
+from syzygy.analysis.states import ModelKey
+
+_METHOD_TYPES = (FunctionType, cached_property, classmethod, property, staticmethod)
+
+
+class Layer(CodeReader):
+    """The ``text`` of some code and of every helper that it reaches.
+
+    The top-level package that holds the app's migrations is treated as project code,
+    even if it's installed in site-packages.
+    """
+
+    def __init__(
+        self, roots: Sequence[object], app_label: str, *, reads_objects: bool
+    ) -> None:
+        super().__init__(CodeText(), reads_objects=reads_objects)
+        self._app_label = app_label
+        module, _ = MigrationLoader.migrations_module(app_label)
+        self._package, _, _ = str(module).partition(".")
+        self.read(roots)
+        if not reads_objects:  # An operation or its code may be an object with methods.
+            self._read_methods(*map(type, roots))
+        # What's read from here on may be incomplete, since a module that hasn't been
+        # executed only shows part of what it does. So it doesn't make code readable.
+        self._complete = dict(self._seen)
+        # An imported object has many methods that the code doesn't call.
+        self.reads_objects = False
+        ImportFollower(self, self._package).follow()
+
+    def read(self, value: object) -> None:
+        """Read a value. When only following calls, follow cached ones too."""
+        super().read(value)
+        # Code that clears a cache usually doesn't call its function.
+        if not self.reads_objects and "cache_clear" not in self.text.names:
+            super().read(_unwrap_cache(value))
+
+    def _read_methods(self, *classes: type) -> None:
+        """Read the classes' ``__call__()``, and the methods that the code names."""
+        done: set[str] = set()
+        while names := {"__call__", *self.text.names} - done:
+            done |= names
+            for cls, name in product(classes, names):
+                method = getattr_static(cls, name, None)
+                if isinstance(method, FunctionType | classmethod | staticmethod):
+                    self.read(method)
+
+    def explain_unreadable(
+        self, models: Mapping[ModelKey, ModelState], is_used: Callable[[ModelKey], bool]
+    ) -> Explanation:
+        """Explain why the code may use models or fields that it doesn't name.
+
+        ``is_used(model)`` returns whether the code mentions one of the ``models``. The
+        explanation's reason is empty if the code could be fully analyzed.
+        """
+        seen = [item for item in self._complete.values() if type(item) is FunctionType]
+        functions = [function for function in seen if self.is_own(function.__module__)]
+        names = get_names(functions)
+        unread = [
+            name
+            for value in self._complete.values()
+            for name in self._find_unread(value, names)
+        ]
+        field_names: set[str] = set()
+        for model, model_state in models.items():
+            if model[0] == self._app_label:
+                field_names.update(model_state.fields)
+            for _, manager in model_state.managers:
+                methods = list(self._find_unread(manager, names))
+                # Call is_used() last, since it searches every relation.
+                if methods and is_used(model):
+                    unread += methods
+        if unread:
+            reason = f"it uses {unread[0]}, which Syzygy doesn't inspect"
+            return Explanation(reason, hides_calls=True)
+        lazy_imports = self.text.lazy_imports
+        return explain_python(functions, self.is_own, field_names, lazy_imports)
+
+    def _find_unread(self, value: object, used_names: set[str]) -> Iterator[str]:
+        """Yield the names of any project code in ``value`` that :meth:`read` skips."""
+        kind = type(value)
+        if kind is ModuleType:
+            name = cast("ModuleType", value).__name__
+            if self.is_own(name):
+                yield name
+        elif function := _unwrap_cache(value):
+            if id(function) not in self._complete and self.is_own(function.__module__):
+                yield function.__name__
+        else:
+            # Look for methods that the code uses but that weren't read. They may be on
+            # a model, a manager, an operation, or a base class of a helper.
+            cls = cast("type", value) if issubclass(kind, type) else kind
+            for base in cls.__mro__:
+                for name in used_names.intersection(vars(base)):
+                    method = vars(base)[name]
+                    is_method = isinstance(method, _METHOD_TYPES)
+                    is_unread = is_method and id(method) not in self._complete
+                    if is_unread and self.is_own(base.__module__):
+                        yield f"{base.__name__}.{name}"
+
+    def is_own(self, module_name: str | None) -> bool:
+        """Return whether a module belongs to the project or the migration's package."""
+        return is_own(module_name, self._package)
+
+
+def _unwrap_cache(value: object) -> FunctionType | None:
+    """Return the function behind ``functools.cache()`` or ``lru_cache()``, if any."""
+    if type(value).__module__ != "functools":
+        return None
+    return getattr(value, "__wrapped__", None)
