@@ -8,7 +8,8 @@ An ``AlterModelOptions`` lists all the options that a model has from then on, so
 takes the earlier migrations to tell whether ``managed`` is one that changes.
 """
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
+from typing import Any
 
 from django.db.migrations import AlterModelOptions, CreateModel, Migration
 from django.db.migrations.graph import MigrationGraph
@@ -40,26 +41,35 @@ def changes_managed(
         operation, model = info.operation, info.model
         if not (isinstance(operation, AlterModelOptions) and model and model in models):
             continue
-        if is_managed(operation.options) != _was_managed(graph, migration, model):
+        old_options = find_old_options(graph, migration, model)
+        if is_managed(operation.options) != is_managed(old_options):
             return True
     return False
 
 
-def _was_managed(graph: MigrationGraph, migration: Migration, model: ModelKey) -> bool:
-    """Return whether a model was managed before a migration.
+def find_old_options(
+    graph: MigrationGraph, migration: Migration, model: ModelKey
+) -> dict[str, Any]:
+    """Return the options that ``AlterModelOptions`` sets, from before a migration.
 
     This looks for the last operation that set the model's options, because building a
     project state would be too slow to do for every ``AlterModelOptions``.
     """
-    *predecessors, _ = graph.forwards_plan(get_graph_key(migration))
-    in_app = [key for key in predecessors if key[0] == migration.app_label]
-    for key in reversed(in_app):
-        for info in reversed(analyze_migration(get_migration(graph, key))):
-            operation = info.operation
-            if info.renamed and info.renamed.new == FieldOrModel(model):
-                model = info.renamed.old.model
-            if not isinstance(operation, CreateModel | AlterModelOptions):
-                continue
-            if (info.app_label, operation.name_lower) == model:
-                return is_managed(operation.options)
-    return True
+    for info in walk_back(graph, migration):
+        operation = info.operation
+        if info.renamed and info.renamed.new == FieldOrModel(model):
+            model = info.renamed.old.model
+        if not isinstance(operation, CreateModel | AlterModelOptions):
+            continue
+        if (info.app_label, operation.name_lower) == model:
+            names = operation.options.keys() & AlterModelOptions.ALTER_OPTION_KEYS
+            return {name: operation.options[name] for name in names}
+    return {}
+
+
+def walk_back(graph: MigrationGraph, migration: Migration) -> Iterator[OperationInfo]:
+    """Yield the operations of a migration's ancestors in its own app, latest first."""
+    *ancestors, _ = graph.forwards_plan(get_graph_key(migration))
+    for key in reversed(ancestors):
+        if key[0] == migration.app_label:
+            yield from reversed(analyze_migration(get_migration(graph, key)))
