@@ -4,15 +4,16 @@ from typing import Any
 
 import django
 import pytest
-from django.db import IntegrityError, migrations, models
+from django.db import IntegrityError, connection, migrations, models
 from django.db.migrations.loader import MigrationLoader
-from django.db.models import IntegerField, Value
+from django.db.models import IntegerField, Value, functions
 
 from syzygy import Stage
 from tests.support.books import Books
 from tests.support.commands import migrate, refusal, roll_out, run
 from tests.support.diagnostics import find_codes, find_diagnostics
 from tests.support.fields import char, refer
+from tests.support.marks import only_postgresql
 from tests.support.relations import create
 from tests.support.sql import applied, column, execute, query
 
@@ -122,6 +123,98 @@ def test_db_default_without_a_stage_is_fixed_as_advised(books: Books) -> None:
     migrate()
 
     assert column("stock") == [0, 1]
+
+
+def alter_stock(books: Books, *versions: dict[str, Any]) -> None:
+    """Write a migration for each version of the field's options."""
+    for options in versions:
+        books.add(migrations.AlterField("Book", "stock", IntegerField(**options)))
+
+
+@pytest.mark.parametrize(
+    ("deployed", "versions"),
+    [
+        ({}, [{"db_default": 1}, {"db_default": 1, "default": 1}]),
+        ({}, [{"db_default": 2}, {"db_default": 1, "default": 1}]),
+        ({"default": 0}, [{"db_default": 1}]),
+    ],
+    ids=["in a later file", "after a correction", "in the old release"],
+)
+def test_db_default_can_change_if_a_release_has_a_default(
+    books: Books, deployed: dict[str, Any], versions: list[dict[str, Any]]
+) -> None:
+    books.deploy(stock=IntegerField(db_default=0, **deployed))
+    old = load_manager("Book")
+    alter_stock(books, *versions)
+
+    run("check_migrations")
+    migrate("--pre-deploy")
+    old.create(title="old")
+    load_manager("Book").create(title="new")
+    migrate()
+
+    assert column("stock") == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "versions",
+    [
+        [{"db_default": 1, "default": 1}, {"db_default": 1}],
+        [{"db_default": 0, "default": 0}, {"db_default": 1}],
+        [{}, {"db_default": 1}],
+    ],
+    ids=["default removed again", "default comes and goes", "removed and added"],
+)
+def test_default_that_neither_release_has_does_not_help(
+    books: Books, versions: list[dict[str, Any]]
+) -> None:
+    books.deploy(stock=IntegerField(db_default=0))
+    alter_stock(books, *versions)
+
+    assert "In the new release, give the field a default" in refusal()
+
+
+def test_default_is_needed_until_the_db_default_has_changed(books: Books) -> None:
+    """The first deployment's ``migrate`` never runs."""
+    books.deploy(stock=IntegerField(db_default=0))
+    alter_stock(books, {"db_default": 1, "default": 1})
+    migrate("--pre-deploy")
+    alter_stock(books, {"db_default": 1})
+
+    assert find_codes(refusal(), "error") == ["one-column"]
+
+
+def test_default_of_the_old_release_does_not_help_a_postponed_change(
+    books: Books,
+) -> None:
+    books.deploy(stock=IntegerField(db_default=0, default=0), note=char())
+    books.add(
+        migrations.AlterField("Book", "stock", IntegerField(db_default=1)),
+        migrations.RemoveField("Book", "note"),
+    )
+
+    run("check", "--tag=syzygy")
+    assert "In the new release, give the field a default" in read_error()
+
+
+@only_postgresql
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="UUID7() needs Django 6.1.")
+def test_one_generated_uuid_can_replace_another(books: Books) -> None:
+    if not connection.features.supports_uuid7_function:
+        pytest.skip("UUID7() needs PostgreSQL 18.")
+    books.deploy(token=models.UUIDField(db_default=functions.UUID4()))
+    old = load_manager("Book")
+    token = models.UUIDField(db_default=functions.UUID7())
+    books.add(migrations.AlterField("Book", "token", token))
+
+    migrate("--pre-deploy")
+    old.create(title="old")
+    load_manager("Book").create(title="new")
+    migrate()
+    load_manager("Book").create(title="later")
+
+    assert len(set(column("token"))) == 3
+    assert column("token")[-1].version == 7
 
 
 def test_accepted_db_default_gives_the_new_release_the_old_value(books: Books) -> None:
