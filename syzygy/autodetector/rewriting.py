@@ -7,7 +7,7 @@ another declaration, such as an ignore comment, would be lost.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
@@ -20,8 +20,9 @@ from syzygy.analysis.migration_files import find_ignored_codes, read_lines
 from syzygy.analysis.operation_info import OperationInfo, analyze
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import Loader
-from syzygy.diagnostics import make_error
+from syzygy.diagnostics import Prose, make_error
 from syzygy.exceptions import Refused
+from syzygy.stages.advice.existing_files import advise_on_update
 from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.ordering.split import get_first_part_key, get_graph_key
@@ -64,14 +65,18 @@ def refuse_optimization(original: Migration, optimized: Migration) -> None:
 
 
 def refuse_updates(
-    loader: Loader, updates: Mapping[MigrationKey, Migration], *, allows_unsafe: bool
+    loader: Loader,
+    updates: Mapping[MigrationKey, Migration],
+    merged: Sequence[Migration],
+    *,
+    allows_unsafe: bool,
 ) -> None:
     """Raise :class:`Refused` if ``makemigrations --update`` can't safely go ahead.
 
-    ``updates`` maps each app's latest migration to its replacement. One of the checks
-    is that the new operations can run in the same stage as the existing ones. If
-    ``allows_unsafe`` is true, that check only applies to migrations that declare a
-    stage.
+    ``updates`` maps each app's latest migration to its replacement, and ``merged``
+    holds only the new operations. One of the checks is that they can run in the same
+    stage as the existing ones. If ``allows_unsafe`` is true, that check only applies to
+    migrations that declare a stage.
     """
     graph = loader.graph
     keys = get_ancestry(graph, graph.leaf_nodes())
@@ -90,10 +95,19 @@ def refuse_updates(
             error = make_error(
                 "unsafe-update",
                 f"Can't update {original}. No files were changed.",
-                "Run makemigrations without --update.",
+                _advise(loader, [] if allows_unsafe else merged),
                 reason=problem,
             )
             raise Refused("", error.diagnostics)
+
+
+def _advise(loader: Loader, merged: Sequence[Migration]) -> Prose:
+    """Return what to do instead of updating, given that a new file may be refused."""
+    for judged in judge_migrations(merged, loader.project_state()):
+        for item in judged.operations:
+            if advice := advise_on_update(item.verdict, judged.migration.app_label):
+                return advice
+    return "Run makemigrations without --update."
 
 
 def _judge(migration: Migration, state: ProjectState) -> JudgedMigration:

@@ -238,7 +238,7 @@ def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
     """
     old, new = releases.old, releases.new
     recipe = "Give the join table a ``through`` model"
-    history = read_page("Rename a model with a many-to-many relation\n", recipe)
+    history = read_page("Add a through model\n", recipe)
     follow_story(old, history)
     follow_story(new, history)
     evaluate(old, "Customer.objects.get(pk=1).favorites.add(1)")
@@ -246,7 +246,7 @@ def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
     models = (new.folder / "shop/models.py").read_text()
     new.write("shop/models.py", models.replace("Customer", "Client"))
     output, _ = new.run("python manage.py makemigrations --noinput")
-    assert "Rename a model with a many-to-many relation" in output
+    assert "--explain alter-join-table" in output
 
     new.write("shop/models.py", models)
     releases.follow_and_pre_deploy(read_page(recipe))

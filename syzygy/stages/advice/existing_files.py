@@ -114,6 +114,27 @@ def with_undeployed_case(
     return action, note, *notes
 
 
+def advise_on_update(verdict: Verdict, app_label: str) -> Prose:
+    """Return how to fold a change into undeployed files when ``--update`` can't.
+
+    Return no advice unless ``makemigrations`` would refuse the change in a new file.
+    """
+    changed = _CHANGED_BY_CODE.get(verdict.code)
+    if changed is None or verdict.safe:
+        return ()
+    replacement = Paragraph(
+        f"If the {changed} hasn't been deployed yet, replace the migration that added "
+        "it:",
+        steps=(
+            f"If you've applied that migration locally, run \"migrate {app_label} "
+            'NAME", where NAME is the one before it.',
+            _DELETE_FILES,
+            "Run makemigrations without --update.",
+        ),
+    )
+    return replacement, introduce("If it has, don't use --update.", verdict.advice)
+
+
 def with_installed_case(fix: Prose, app_label: str, options: str = "") -> Prose:
     """If the app is an installed package, lead with a fix that doesn't edit its files.
 
