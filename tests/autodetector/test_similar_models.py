@@ -46,8 +46,10 @@ def test_noinput_refuses_and_its_advice_keeps_the_rows(
     with pytest.raises(Refused, match='Set db_table = "shop_faq"'):
         make(books.project, new)
 
-    new = changed(deployed, RENAME | more | {"Entry": {"db_table": "shop_faq"}})
-    make(books.project, new)
+    # Detecting a rename modifies the foreign keys, so each run gets its own models.
+    fixed = RENAME | more | {"Entry": {"db_table": "shop_faq"}}
+    make(books.project, changed(deployed, fixed))
+    new = changed(deployed, fixed)
     run("check_migrations")
     migrate("--pre-deploy")
     deployed.apps.get_model("shop", "Faq").objects.create(question="Old?")
