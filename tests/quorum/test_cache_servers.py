@@ -111,6 +111,41 @@ def test_clusters_meet_on_redis_in_cluster_mode(
     assert_two_clusters_meet()
 
 
+@pytest.mark.parametrize("backend", [REDIS, DJANGO_REDIS])
+def test_client_that_cannot_follow_a_redirection_is_refused_at_once(
+    backend: str, books: Books, start_redis: Callable[..., int], settings: Any
+) -> None:
+    """Of three masters, the cache is set to one that doesn't have the keys."""
+    buses = [free_port() for _ in range(3)]
+    ports = [
+        start_redis(
+            *("--cluster-enabled", "yes", "--cluster-port", str(bus)),
+            *("--cluster-config-file", f"{bus}.conf"),
+        )
+        for bus in buses
+    ]
+    for port, slots in zip(ports, [[0], [1], range(2, 16384)], strict=True):
+        with Redis("127.0.0.1", port) as node:
+            node.execute_command("CLUSTER", "ADDSLOTS", *slots)
+            node.execute_command("CLUSTER", "MEET", "127.0.0.1", ports[0], buses[0])
+    with Redis("127.0.0.1", ports[0]) as node:
+        wait_until(lambda: node.cluster("INFO")["cluster_state"] == "ok")
+    books.deploy()
+    books.add(migrations.DeleteModel("Book"))
+    use_cache(settings, backend, f"redis://127.0.0.1:{ports[0]}")
+
+    output = run("migrate", "--quorum=2", "--quorum-timeout=0", status=1)
+
+    assert "Use a cache backend that supports Redis Cluster" in output
+    assert applied() == ["0001"]
+
+    single = {"BACKEND": backend, "LOCATION": f"redis://127.0.0.1:{start_redis()}"}
+    settings.CACHES = {**settings.CACHES, "single": single}
+    settings.MIGRATION_QUORUM_BACKEND = {"backend": CACHE_QUORUM, "alias": "single"}
+
+    assert run("migrate", "--quorum=2", "--quorum-timeout=0", status=3)
+
+
 def hash_key(key: str, prefix: str, version: int) -> str:
     return sha256(key.encode()).hexdigest()
 
