@@ -62,7 +62,7 @@ def watching_rewrites() -> Iterator[list[str]]:
         return int(query("SHOW SESSION STATUS LIKE 'Handler_write'")[0][1])
 
     def watch(execute: Any, sql: str, *arguments: Any) -> Any:
-        if "shop_book" not in sql or not sql.startswith(("ALTER", "OPTIMIZE")):
+        if "shop_book" not in sql or not sql.startswith(("ALTER", "OPTIMIZE", "/*!")):
             return execute(sql, *arguments)
         table_id, writes = read_table_id(), count_writes()
         result = execute(sql, *arguments)
@@ -390,6 +390,81 @@ def test_index_that_becomes_the_primary_key_is_protected(
 
 
 @pytest.mark.parametrize(
+    ("keys", "sql", "expected"),
+    [
+        ("PRIMARY KEY (id)", "DROP INDEX `PRIMARY`, ADD UNIQUE (pages)", ["copy"]),
+        ("PRIMARY KEY (id)", "DROP CONSTRAINT `primary`, ADD UNIQUE (pages)", ["copy"]),
+        ("PRIMARY KEY (id), ADD UNIQUE (pages)", "DROP KEY `PRIMARY`", ["copy"]),
+        ("PRIMARY KEY (id), ADD UNIQUE a (id)", "DROP INDEX a", []),
+        ("UNIQUE b (id)", "DROP INDEX b, ADD UNIQUE (pages)", ["copy"]),
+        ("UNIQUE b (id), ADD UNIQUE a (pages)", "DROP INDEX b", ["copy"]),
+        ("UNIQUE b (id), ADD UNIQUE a (pages)", "DROP INDEX a, ADD UNIQUE (title)", []),
+    ],
+)
+def test_dropping_the_index_that_holds_the_rows_copies_the_table(
+    books: Books, keys: str, sql: str, expected: list[str]
+) -> None:
+    """That's the primary key or, failing that, the first unique index."""
+    deploy_full_table(books)
+    execute("ALTER TABLE shop_book MODIFY id bigint NOT NULL, DROP PRIMARY KEY")
+    execute(f"ALTER TABLE shop_book ADD {keys}")
+    schema = connection.settings_dict["NAME"]
+    books.add(migrations.RunSQL(f"ALTER TABLE `{schema}`.shop_book {sql}"))
+
+    with watching_rewrites() as rewrites:
+        migrate()
+
+    assert rewrites == expected
+    assert sorted(column("pages")) == list(range(1, ROW_COUNT + 1))
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("/*!50100 ALTER TABLE shop_book FORCE */", ["copy"]),
+        ("/*! OPTIMIZE TABLE shop_book */; DO 1", ["copy"]),
+        ("ALTER TABLE shop_book FORCE /*!99999 , ALGORITHM=COPY */", ["copy"]),
+        ("ALTER TABLE shop_book FORCE /*M! , ALGORITHM=COPY */", ["copy"]),
+        ("ALTER TABLE shop_book ADD INDEX (pages) /*!80000 , FORCE */", ["copy"]),
+        ("ALTER TABLE shop_book ADD INDEX (pages) /*!99999 , FORCE */", []),
+        ("ALTER TABLE shop_book COMMENT '/*! , FORCE */'", []),
+        ("/*!40000 ALTER TABLE shop_book DISABLE KEYS */", []),
+    ],
+)
+def test_versioned_comment_is_read_as_the_server_reads_it(
+    books: Books, sql: str, expected: list[str]
+) -> None:
+    """The SQL is in a list, since Django may strip the comments from a string."""
+    deploy_full_table(books)
+    books.add(migrations.RunSQL([sql]))
+
+    with watching_rewrites() as rewrites:
+        migrate()
+
+    assert rewrites == expected
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "/*!50100 ALTER TABLE shop_book FORCE */",
+        "ALTER TABLE shop_book DROP INDEX `PRIMARY`, ADD UNIQUE (id)",
+    ],
+)
+def test_less_obvious_rebuild_of_a_large_table_is_refused_up_front(
+    books: Books, settings: Any, sql: str
+) -> None:
+    deploy_full_table(books)
+    refuse_copies(books, settings)
+    books.add(migrations.RunSQL([sql]))
+
+    error = run("migrate", status=1)
+
+    assert UPGRADE in error
+    assert "Nothing was applied." in error
+
+
+@pytest.mark.parametrize(
     "operation",
     [
         migrations.RunSQL("ALTER TABLE shop_book MODIFY pages int NULL"),
@@ -442,6 +517,7 @@ def test_sql_that_the_plan_cannot_see_does_not_copy_a_large_table(
         "ALTER TABLE shop_book ADD c int, ALGORITHM=INPLACE, LOCK=NONE",
         "ALTER TABLE shop_book LOCK = NONE, MODIFY pages int NULL",
         "OPTIMIZE TABLE shop_book",
+        "/*!80000 ALTER TABLE shop_book FORCE, ALGORITHM=INPLACE */",
     ],
 )
 def test_sql_that_insists_on_a_rebuild_is_refused_or_overruled(
@@ -449,7 +525,7 @@ def test_sql_that_insists_on_a_rebuild_is_refused_or_overruled(
 ) -> None:
     """Only ``--pre-deploy`` refuses, so that a rollback can't be blocked."""
     deploy_full_table(books)
-    books.add(migrations.RunSQL(sql), stage=Stage.PRE_DEPLOY)
+    books.add(migrations.RunSQL([sql]), stage=Stage.PRE_DEPLOY)
 
     error = refusal()
 

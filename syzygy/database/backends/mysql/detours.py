@@ -39,9 +39,10 @@ def predict(prober: Prober, statement: Statement, forecast: Forecast) -> Detour 
     backend = prober.backend
     if not rebuilds.is_affected(backend.connection):
         return None
-    if not statement.matches(r"^(ALTER TABLE|CREATE (\w+ )?INDEX|OPTIMIZE) [^;]*$"):
-        return None
     if statement.accepts_rebuild and not online.takes_algorithm(statement.sql):
+        return None
+    statement = replace(statement, sql=rebuilds.as_read(backend, statement.sql))
+    if not statement.matches(r"^(ALTER TABLE|\w+ (\w+ )?INDEX|OPTIMIZE) [^;]*$"):
         return None
     plain = replace(statement, sql=rebuilds.remove_method(statement.sql))
     try:
@@ -98,13 +99,13 @@ def get_sql(prober: Prober, script: Statement, forecast: Forecast) -> str | None
 def find_overruled(backend: Backend, script: SQL) -> Iterator[str]:
     """Yield the existing tables that only overruling a ``RunSQL`` could protect."""
     for statement in parse(script, "mysql"):
-        sql, table = statement.sql, unquote(statement.table)
+        sql, table = rebuilds.as_read(backend, statement.sql), unquote(statement.table)
         if not rebuilds.may_lose_rows(backend, sql, if_unknown=False):
             continue
         if online.takes_algorithm(sql):
             continue
         # With only a LOCK clause, the server prefers an instant change too.
-        may_be_instant = not statement.search(r"\bALGORITHM( ?= ?| )INPLACE\b")
+        may_be_instant = not online.matches(sql, r"\bALGORITHM( ?= ?| )INPLACE\b")
         if may_be_instant and probe_fallback.is_instant(backend, sql, table):
             continue
         if backend.catalog.table_exists(table):

@@ -17,7 +17,13 @@ from django.db import DatabaseError, NotSupportedError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.encoding import force_str
 
-from syzygy.analysis.sql.text import NAME, ParsedStatement, parse, unquote
+from syzygy.analysis.sql.text import (
+    NAME,
+    ParsedStatement,
+    open_versioned_comments,
+    parse,
+    unquote,
+)
 from syzygy.database.backends.base import Backend
 from syzygy.database.backends.editor import EditorOptions
 from syzygy.database.backends.mysql import online, server, session
@@ -67,8 +73,10 @@ _COMPUTES_VALUES = (
 _FIND_COLUMNS = """
     SELECT lower(column_name), is_nullable = 'NO', column_key = 'PRI'
     FROM information_schema.columns
-    WHERE table_schema = database() AND table_name = %s
+    WHERE table_schema = coalesce(%s, database()) AND table_name = %s
 """
+_DROPPED_INDEX = rf"^DROP (?:INDEX|KEY|CONSTRAINT) ({NAME})"
+_SCHEMA_AND_TABLE = re.compile(r"(?:(`[^`]*`|[\w$]+)\.)?(.+)")
 
 
 def is_affected(connection: BaseDatabaseWrapper) -> bool:
@@ -87,8 +95,14 @@ def may_lose_rows(backend: Backend, sql: str, *, if_unknown: bool = True) -> boo
         return False
     return any(
         _may_rebuild(backend, statement, if_unknown=if_unknown)
-        for statement in parse(sql, "mysql")
+        for statement in parse(as_read(backend, sql), "mysql")
     )
+
+
+def as_read(backend: Backend, sql: str) -> str:
+    """Return SQL with each versioned comment replaced by what the server runs of it."""
+    major, minor, patch = server.get_version(backend.connection)
+    return open_versioned_comments(sql, major * 10_000 + minor * 100 + patch)
 
 
 def _may_rebuild(
@@ -101,15 +115,27 @@ def _may_rebuild(
     actions = _without_method(statement).get_actions()
     if len(actions) == 1 and actions[0].search(_LIGHT_OPTION):
         return False
+    dropped = {
+        unquote(statement.unmask(drop[1])).lower()
+        for action in actions or [statement]
+        if (drop := action.search(_DROPPED_INDEX))
+    }
     actions = [action for action in actions if not action.search(_KEEPS_TABLE)]
     if not all(action.search(_REDEFINES_COLUMN) for action in actions):
         return True
     adds_unique = statement.search(r"^(ALTER TABLE .*|CREATE )\bUNIQUE\b")
-    if not (actions or adds_unique):
+    if not (actions or adds_unique or dropped):
         return False
-    columns = backend.query_rows(_FIND_COLUMNS, unquote(statement.table))
-    if adds_unique and columns and not any(is_key for _, _, is_key in columns):
+    [(schema, table)] = _SCHEMA_AND_TABLE.findall(statement.table) or [("", "")]
+    columns = backend.query_rows(_FIND_COLUMNS, unquote(schema) or None, unquote(table))
+    has_key = any(is_key for _, _, is_key in columns)
+    if adds_unique and columns and not has_key:
         return True  # InnoDB turns the new index into the primary key.
+    if dropped and has_key:
+        # The server first lists the primary key, or the unique index that acts as one.
+        _, _, key, *_ = backend.query_rows(f"SHOW INDEX FROM {statement.table}")[0]
+        if key.lower() in dropped:
+            return True
     is_required = {name: bool(required) for name, required, _ in columns}
     return any(
         _changes_null(action, is_required, if_unknown=if_unknown) for action in actions
@@ -175,6 +201,7 @@ class _RebuildPreventer:
             return execute(sql, params, many, context)
         if params is not None:
             script = self.backend.interpolate(script, params)
+        script = as_read(self.backend, script)
 
         def send(statement: str) -> Any:
             return execute(statement, None, many, context)
@@ -196,7 +223,7 @@ class _RebuildPreventer:
         if self.options.accepts_rebuilds and not online.takes_algorithm(sql):
             return False
         # An empty table is only safe if there are no clients that could fill it.
-        [statement, *others] = parse(sql, "mysql")
+        [statement, *others] = parse(as_read(self.backend, sql), "mysql")
         if self.options.may_have_rows or others:
             return True
         return bool(self.backend.query_rows(f"SELECT 1 FROM {statement.table} LIMIT 1"))
