@@ -25,6 +25,7 @@ from syzygy import Stage
 from syzygy.analysis.fields import has_db_index
 from syzygy.database.backends import base
 from syzygy.database.backends.mysql.server import get_version
+from syzygy.operations import AlterField
 from tests.support.books import Books
 from tests.support.commands import migrate, refusal, run
 from tests.support.diagnostics import find_codes, find_warnings
@@ -255,6 +256,20 @@ def other_changes() -> Iterator[Case]:
     ]:
         yield Case(None, field, on_expression)
     yield Case(char(9), None, on_expression)
+    if connection.vendor == "postgresql":
+        for index in [
+            models.Index(fields=["x"], name="i"),
+            models.Index(fields=["x"], condition=Q(n=1), name="i"),
+            models.Index(fields=["n"], condition=Q(x="a"), name="i"),
+            models.Index(fields=["n"], condition=Q(n=1), include=["x"], name="i"),
+            models.Index(fields=["n"], condition=Q(n=1), name="i"),
+            models.Index(Lower("x"), name="i"),
+            models.Index(F("x").desc(), name="i"),
+        ]:
+            yield Case(char(9), char(20), index)
+            yield Case(char(9), models.TextField(), index)
+            yield Case(char(9), char(5), index)
+            yield Case(char(9), char(9, db_comment="A comment."), index)
 
 
 def for_each_field_class(find_cases: Callable[[FieldExample], Iterator[Case]]) -> Any:
@@ -466,3 +481,64 @@ def may_run_online(finding: str) -> bool:
     if "MariaDB 11.2" in condition:
         return get_version(connection) >= (11, 2)
     return "MariaDB" in condition
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "constraint",
+    [
+        models.UniqueConstraint(fields=["title"], condition=Q(id__gt=0), name="rule"),
+        models.CheckConstraint(condition=~Q(title=""), name="rule"),
+    ],
+    ids=["unique", "check"],
+)
+def test_longer_column_warns_of_the_constraint_that_reads_its_rows(
+    books: Books, settings: Any, constraint: models.BaseConstraint
+) -> None:
+    books.deploy("'Emma'", options={"constraints": [constraint]})
+    longer = migrations.AlterField("Book", "title", char(200))
+    books.add(longer)
+    cause = "indexes when its type or comment changes (rule)"
+
+    [warning] = find_warnings(run("check_migrations", "--all"), "long-lock")
+    assert cause in " ".join(warning.split())
+
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    assert cause in " ".join(refusal().split())
+
+    books.correct(longer, allow_long_locks=True)
+    migrate("--pre-deploy")
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_refusal_names_a_partial_index_that_sql_created(
+    books: Books, settings: Any
+) -> None:
+    books.deploy("'Emma'")
+    execute("CREATE INDEX recent ON shop_book (title) WHERE id > 9")
+    books.add(migrations.AlterField("Book", "title", char(200)))
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+
+    assert "when its type or comment changes (recent)" in " ".join(refusal().split())
+
+
+class CaseInsensitiveField(models.TextField):
+    def db_type(self, connection: Any) -> str:
+        return "citext"
+
+
+@only_postgresql
+def test_no_shadow_column_is_promised_for_a_custom_type(books: Books) -> None:
+    """PostgreSQL keeps the rows of a citext column, but rebuilds its index."""
+    books.deploy(email=models.TextField(db_index=True), pages=models.IntegerField())
+    execute("CREATE EXTENSION citext")
+    email = CaseInsensitiveField(db_index=True)
+    books.add(AlterField("Book", "email", email, stage=Stage.PRE_DEPLOY))
+    books.add(migrations.AlterField("Book", "pages", models.BigIntegerField()))
+
+    report = run("check_migrations", "--all")
+
+    assert "the type of shop_book.pages uses a shadow column" in report

@@ -34,9 +34,9 @@ from syzygy.database.backends.postgresql.predictions import (
     IDENTITY_COLUMN,
     STORED_COLUMN,
     VOLATILE_DEFAULT,
+    explain_reevaluation,
 )
 from syzygy.database.backends.statements import Access, LongLockCause, Statement
-from syzygy.utils.output import format_names
 
 _REFERENCED_TABLE = rf"\bREFERENCES ({QUALIFIED_NAME})"
 _RETYPED_COLUMN = rf"\bALTER (?:COLUMN )?({NAME}) (?:SET DATA )?TYPE\b"
@@ -60,11 +60,16 @@ _FIND_PARTITIONED_INDEX = """
     JOIN pg_attribute ON attrelid = c.oid AND attnum = ANY(indkey)
     WHERE c.oid = to_regclass(%s) AND relkind = 'p' AND attname = %s
 """
-_FIND_CHECKS_OF_COLUMN = """
-    SELECT conname FROM pg_constraint
-    JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey)
-    WHERE conrelid = to_regclass(%s) AND contype = 'c' AND convalidated AND attname = %s
-    ORDER BY conname
+# Find a column's check constraints, partial indexes, and indexes on expressions.
+_FIND_CONDITIONAL = """
+    SELECT DISTINCT coalesce(conname, relname) FROM pg_attribute
+    JOIN pg_depend ON (refobjid, refobjsubid) = (attrelid, attnum)
+    LEFT JOIN pg_constraint con ON con.oid = objid
+    LEFT JOIN pg_index ON indexrelid = objid
+    LEFT JOIN pg_class c ON c.oid = indexrelid
+    WHERE attrelid = to_regclass(%s) AND attname = %s
+    AND (contype = 'c' AND convalidated OR coalesce(indpred, indexprs) IS NOT NULL)
+    ORDER BY 1
 """
 
 # Maps each SQL pattern to the reason why a matching statement holds its lock for a long
@@ -223,7 +228,7 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
         assumption = f"the statement can't be tested on an empty copy: {error}"
         return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)
     if work is Work.SCAN:
-        lock_cause = _find_validated_checks(backend, statement, forecast)
+        lock_cause = _explain_scan(backend, statement, forecast)
         return Access(table, ACCESS_EXCLUSIVE, work, lock_cause=lock_cause)
     if work is not Work.NONE:
         return Access(table, ACCESS_EXCLUSIVE, work)
@@ -232,27 +237,18 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
     return None
 
 
-def _find_validated_checks(
+def _explain_scan(
     backend: Backend, statement: Statement, forecast: Forecast
 ) -> LongLockCause | None:
-    """Explain the long lock of a type change on a column that has check constraints.
+    """Explain why a type change that doesn't rewrite the table still reads its rows.
 
-    Return ``None`` if the statement doesn't change the type of such a column.
+    Return ``None`` unless a check constraint or an index is known to be the reason.
     """
     table = backend.quote(forecast.get_current_name(statement.table))
     names = []
     for column in find_captures(statement.sql, _RETYPED_COLUMN, "postgresql"):
-        rows = backend.query_rows(_FIND_CHECKS_OF_COLUMN, table, unquote(column))
-        names += [name for (name,) in rows]
-    if not names:
-        return None
-    return LongLockCause(
-        "PostgreSQL revalidates a column's check constraints when its type changes "
-        f"({format_names(names)})",
-        "The lock is unavoidable as long as the column has a check constraint. Set "
-        "allow_long_locks = True in the migration and deploy it when traffic to the "
-        "table is low.",
-    )
+        names += backend.query_values(_FIND_CONDITIONAL, table, unquote(column))
+    return explain_reevaluation(names) if names else None
 
 
 def _rebuilds_partitioned_index(

@@ -4,6 +4,8 @@ These rules never query the database. They're based on "ALTER TABLE" in the Post
 manual and on Syzygy's tests, which check the predictions against a real server.
 """
 
+from collections.abc import Iterable
+
 from django.db.models import AutoField, DecimalField, Field, Func, TextField
 from django.db.models.expressions import BaseExpression, RawSQL
 
@@ -26,6 +28,7 @@ from syzygy.analysis.table_changes import (
 )
 from syzygy.database.backends.statements import LongLockCause
 from syzygy.stages.recipes import EXPLAIN
+from syzygy.utils.output import format_names
 
 # Changes that can't be made online.
 EXCLUSION = LongLockCause(
@@ -69,11 +72,36 @@ def predict_lock_cause(change: TableChange) -> LongLockCause | None:
         return _judge_new_column(change.field)
     if isinstance(change, AlteredColumn) and _collates_index_again(change):
         return _NEW_COLLATION
+    if isinstance(change, AlteredColumn) and _reevaluates(change):
+        return explain_reevaluation(change.conditional)
     if isinstance(change, NewIndexOrConstraint) and isinstance(
         change.definition, ExclusionConstraint
     ):
         return EXCLUSION
     return None
+
+
+def explain_reevaluation(names: Iterable[str]) -> LongLockCause:
+    """Return why these indexes and constraints make widening a column read its rows."""
+    return LongLockCause(
+        "PostgreSQL revalidates a column's check constraints and rebuilds its partial "
+        "and expression indexes when its type or comment changes "
+        f"({format_names(names)})",
+        "The lock is unavoidable as long as the column has such a constraint or index. "
+        "Set allow_long_locks = True in the migration and deploy it when traffic to "
+        "the table is low.",
+    )
+
+
+def _reevaluates(change: AlteredColumn) -> bool:
+    """Return whether a change keeps the rows, but has them checked or indexed again."""
+    old, new = change.old, change.new
+    if not change.conditional or rewrites_column(old, new):
+        return False
+    # Between integer fields, such a change only adds or drops a check constraint.
+    is_retyped = get_kind(old) != "integer" and not has_same_type(old, new)
+    # Django repeats the column's type when it changes the comment.
+    return is_retyped or old.db_comment != new.db_comment
 
 
 def _collates_index_again(change: AlteredColumn) -> bool:
