@@ -35,33 +35,34 @@ _MYSQL_TOKEN = (
     rf"|{_LITERAL}|" + _STRING.format('"')
 )
 
-# The MySQL and MariaDB errors that quote a value.
-_QUOTING_ERRORS_OF_MYSQL = {
-    1062,  # A duplicate entry.
-    1292,  # A truncated or incorrect value.
-    1300,  # An invalid character string.
-    1366,  # An incorrect value for a column.
-    1367,  # An illegal value for a type.
-    1411,  # An incorrect value for a function.
-    1525,  # An incorrect value in a comparison.
-    1761,  # A cascading update would cause a duplicate entry.
-    1762,  # The same, without the child table's name.
-    1916,  # An overflow in a conversion, on MariaDB.
-    1918,  # An illegal value in a conversion, on MariaDB.
-    3854,  # A string that can't be converted to another character set.
-}
-# Servers don't escape the quotes in a value, so match up to the last possible one.
-_VALUE_IN_MYSQL_ERROR = re.compile(
-    r"'.*'(?= for (key|column) '[^']*'( at row -?\d+)?\Z)|'.*'", re.DOTALL
+# In an error, quoted text counts as a value unless the word before it marks it as a
+# name. Servers don't escape the quotes in a value, so it ends at the last possible one.
+_NOUNS_OF_MYSQL = (
+    "column|field|table|table/alias:|view|key|index|constraint|name|partition|trigger"
+    "|function|database|engine|collation:?|variable|user|drop|for(?= '[^']*'$)|range in"
 )
-# PostgreSQL puts a value after a colon or in quotes, which vary with lc_messages.
-_VALUE_IN_DATA_ERROR = re.compile(r'(?<=: ).*|["«»„“].*["«»“”]', re.DOTALL)
+_VALUE_IN_MYSQL_ERROR = re.compile(
+    rf"(?P<name>\b(?i:{_NOUNS_OF_MYSQL}) '[^']*'(([.@]| in )'[^']*')*)"
+    r"|\B'.*'(?= for (key|column) '[^']*'( at row -?\d+)?\Z)|\B'.*'"
+    r"|(?<=partition for value ).*|-?\d+\.\d{6}\b",  # Coordinates have six decimals.
+    re.DOTALL,
+)
+# Syntax errors, triggers' messages and the client's own errors don't quote any rows.
+_WHOLE_ERRORS_OF_MYSQL = {1064, 1644, *range(2000, 3000)}
+# PostgreSQL's quotes vary with lc_messages. A value after a colon may have none.
+_VALUE_IN_POSTGRESQL_ERROR = re.compile(
+    r'(?P<name>\b(column|table|relation|role|parameter|extension) "[^"]*")'
+    r'|(?<=: ).*|["«»„“].*["«»“”]',
+    re.DOTALL,
+)
+# Outside of data errors, PostgreSQL only quotes a value after a colon.
+_QUOTES_VALUE = re.compile(r': ["«»„“]')
 # The values in a detail such as "Key (phone)=(100) already exists."
 _VALUES_OF_KEY = re.compile(r"(?<=\)=\().*(?=\))", re.DOTALL)
 # The SQLSTATEs of NOT NULL and check violations, whose detail lists the whole row.
 _FAILING_ROW = {"23502", "23514"}
-# The SQLSTATE for a wrong role, extension or setting, which counts as a DataError.
-_INVALID_PARAMETER = "22023"
+# The SQLSTATE of a message that a trigger or a function raises.
+_RAISED = "P0001"
 # Django's own error for an orphaned row, which it raises after a migration on SQLite.
 _ORPHAN = re.compile(
     r"(?P<start>The row in table '.*?' with primary key ')(?P<key>.*?)"
@@ -112,8 +113,8 @@ def get_message(error: BaseException) -> str:
     """Return an error's message, with "?" for any values that the database quoted.
 
     Use this instead of ``str()`` for anything that may be a database error. It also
-    leaves out MySQL's error number. Errors that aren't about rows keep their whole
-    text, as do the messages that a project's own code or triggers raise.
+    leaves out MySQL's error number. Names are kept, as are the messages that a
+    project's own code or triggers raise.
     """
     if not isinstance(error, Error) or not error.args:
         return str(error)
@@ -124,9 +125,13 @@ def get_message(error: BaseException) -> str:
         message = _ORPHAN.sub(_describe_orphan, first.strip())
         return _hide_values_of_postgresql(error, message)
     message = str(error.args[-1]).strip()
-    if isinstance(first, int) and first in _QUOTING_ERRORS_OF_MYSQL:
-        return _VALUE_IN_MYSQL_ERROR.sub("?", message, count=1)
+    if isinstance(first, int) and first not in _WHOLE_ERRORS_OF_MYSQL:
+        return _VALUE_IN_MYSQL_ERROR.sub(_hide_unless_name, message)
     return message
+
+
+def _hide_unless_name(match: re.Match[str]) -> str:
+    return match["name"] or "?"
 
 
 def _describe_orphan(match: re.Match[str]) -> str:
@@ -140,10 +145,11 @@ def _hide_values_of_postgresql(error: Error, message: str) -> str:
     # Both versions of psycopg provide the parts of the message in "diag". Rebuild it
     # from those, because its other lines may quote the statement or the input.
     parts = getattr(error.__cause__, "diag", None)
-    if parts is None:
+    if parts is None or parts.sqlstate == _RAISED:
         return message
-    if isinstance(error, DataError) and parts.sqlstate != _INVALID_PARAMETER:
-        return _VALUE_IN_DATA_ERROR.sub("?", parts.message_primary or message)
+    primary = parts.message_primary or ""
+    if isinstance(error, DataError) or _QUOTES_VALUE.search(primary):
+        return _VALUE_IN_POSTGRESQL_ERROR.sub(_hide_unless_name, primary or message)
     if not str(parts.sqlstate).startswith("23"):  # Not a constraint violation.
         return message
     headline, _, _ = message.partition("\n")

@@ -214,6 +214,70 @@ def test_invalid_value_is_not_quoted(
     assert "hunter2" not in output
 
 
+@only_postgresql
+@pytest.mark.parametrize(
+    ("value", "shown"),
+    [
+        ("title::tsquery", "syntax error in tsquery: ?\n"),
+        ("(title || ':x')::tsvector", "syntax error in tsvector: ?\n"),
+        ("date_part(title, now())", "unit ? not recognized"),
+        ("parse_ident(title)", "string is not a valid identifier: ?\n"),
+        ("set_config('work_mem', title, true)", 'for parameter "work_mem": ?\n'),
+    ],
+)
+def test_value_is_hidden_in_other_errors_of_postgresql(
+    books: Books, value: str, shown: str
+) -> None:
+    books.deploy("'hunter2 hunter2'")
+    books.add(migrations.RunSQL(f"SELECT {value} FROM shop_book"))
+
+    output = run("migrate", status=1)
+
+    assert shown in output
+    assert "hunter2" not in output
+
+
+@only_mysql
+@pytest.mark.parametrize(
+    ("sql", "shown"),
+    [
+        (
+            "ALTER TABLE shop_book PARTITION BY LIST (id) (PARTITION a VALUES IN (1))",
+            r"no partition for value \?\n",
+        ),
+        (
+            "SELECT extractvalue('', concat('/[', (SELECT title FROM shop_book)))",
+            r": \?\n",
+        ),
+        # Only MySQL 9 has vectors.
+        ("SELECT string_to_vector(title) FROM shop_book", r"vector: \?\n|not exist"),
+        ("SELECT missing FROM shop_book", "column 'missing' in '(field list|SELECT)'"),
+        ("SELECT 1 FROM missing", r"Table '\w+\.missing' doesn't exist"),
+        ("ALTER TABLE shop_book ADD title int", "Duplicate column name 'title'"),
+        ("ALTER TABLE shop_book DROP missing", "Can't DROP (COLUMN )?.missing."),
+        ("ALTER TABLE shop_book MODIFY title char(1)", "column 'title' at row"),
+        ("ALTER TABLE shop_book ADD n int DEFAULT 'a'", "default value for 'n'"),
+        (
+            "ALTER TABLE shop_book ADD CONSTRAINT c CHECK (title = '')",
+            "(?i)constraint .c.",
+        ),
+        ("SELECT 'a' FROM FROM 'b'", "near 'FROM 'b'' at line 1"),
+    ],
+)
+def test_error_of_mysql_has_names_but_no_values(
+    books: Books, sql: str, shown: str
+) -> None:
+    books.deploy()
+    books.insert(id=471147, title="key 'hunter2")
+    books.add(migrations.RunSQL(sql))
+
+    output = run("migrate", status=1)
+
+    assert re.search(shown, output)
+    assert "hunter2" not in output
+    assert "471147" not in output
+
+
 @only_servers
 def test_traceback_option_shows_the_value(books: Books) -> None:
     books.deploy("'hunter2'", "'hunter2'")
@@ -299,6 +363,78 @@ def test_error_that_is_not_about_rows_is_shown_whole(
     books.add(migrations.RunSQL(sql))
 
     assert line in run("migrate", status=1)
+
+
+# Callable defaults.
+
+
+def make_text() -> str:
+    return "hunter2 100% 'a' \\ é"
+
+
+def make_number() -> int:
+    return -471147
+
+
+def make_uuid() -> UUID:
+    return UUID(int=0x471147)
+
+
+def make_bytes() -> bytes:
+    return b"\x47\x11\x47"
+
+
+def make_json() -> object:
+    return {"key": make_text()}
+
+
+def make_secret_fields(**options: Any) -> dict[str, models.Field]:
+    return {
+        "a": char(40, default=make_text, **options),
+        "b": models.TextField(default=make_text, **options),
+        "c": models.IntegerField(default=make_number, **options),
+        "d": models.UUIDField(default=make_uuid, **options),
+        "e": models.BinaryField(default=make_bytes, **options),
+        "f": models.JSONField(default=make_json, **options),
+    }
+
+
+@pytest.mark.parametrize("change", ["add", "require", "remove"])
+@pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
+def test_plan_hides_the_values_of_callable_defaults(
+    books: Books, change: str, is_large: bool
+) -> None:
+    """A constant default is in the migration file, so it's shown."""
+    fields = make_secret_fields()
+    before, operations = {
+        "add": ({}, [migrations.AddField("Book", *item) for item in fields.items()]),
+        "require": (
+            make_secret_fields(null=True),
+            [migrations.AlterField("Book", *item) for item in fields.items()],
+        ),
+        "remove": (fields, [migrations.RemoveField("Book", name) for name in fields]),
+    }[change]
+    books.deploy(**before)
+    get_book_model().objects.create(title="Emma")
+    if is_large:
+        books.count_as_large()
+    books.add(migrations.AddField("Book", "language", char(default="en-gb")))
+    books.add(*operations)
+
+    output = migrate("--plan", "-v2") + migrate("--plan", "--format=json")
+    output += migrate("--pre-deploy", "--plan", "-v2")
+    migrate("--pre-deploy")
+    output += migrate("--plan", "-v2")
+    if change == "add":
+        # MySQL and SQLite restate the stored default when they alter the column.
+        books.add(migrations.AlterField("Book", "a", char(50, default=make_text)))
+        output += migrate("--pre-deploy", "--plan", "-v2")
+    migrate()
+    output += migrate("shop", "0001", "--plan", "-v2")
+
+    assert not re.findall(r".{,40}(?:hunter2|471147)", output)
+    assert "DEFAULT 'en-gb'" in output
+    assert re.search(r"(DEFAULT|=|,) \?", output)
 
 
 # Primary keys.

@@ -49,6 +49,8 @@ class Forecast:
     is_printed: bool = False
     # Maps each table that the current step's SQL names to its name in the catalog.
     resolved_tables: dict[str, str] = field(default_factory=dict)
+    # The SQL literals that callable defaults have returned, which may be secrets.
+    computed_defaults: set[str] = field(default_factory=set)
 
     def add(self, statement: Statement) -> None:
         """Record a planned statement, and its effect on table names and triggers."""
@@ -71,6 +73,7 @@ class Forecast:
         """Return an independent copy to plan another step with.
 
         ``caveats`` and ``resolved_tables`` start empty, since they're for one step.
+        ``computed_defaults`` is shared, since the plan hides them in every step.
         """
         statements = defaultdict(list)
         for table, planned in self.statements.items():
@@ -81,7 +84,17 @@ class Forecast:
             renamed_tables=dict(self.renamed_tables),
             is_resumed=self.is_resumed,
             is_printed=self.is_printed,
+            computed_defaults=self.computed_defaults,
         )
+
+    def hide_computed_defaults(self, sql: str) -> str:
+        """Return SQL with "?" in place of the values of callable defaults."""
+        for literal in self.computed_defaults:
+            if literal in sql:
+                # Don't match part of a name or another value, or a type's size.
+                pattern = rf"(?<![^ (])(?<!\w\(){re.escape(literal)}(?![^ ,):])"
+                sql = re.sub(pattern, "?", sql)
+        return sql
 
     def get_current_name(self, table: str) -> str:
         """Return the name a table has now, before any planned renames."""

@@ -146,7 +146,9 @@ def assess(database: Database, step: Step) -> PlannedStep:
     long_locks = _find_long_locks(database, step, effects)
     if database.forecast.is_printed:
         step = replace(step, statements=_get_statements_as_sent(database, step))
-    return PlannedStep(step, effects, caveats, long_locks)
+    hide = database.forecast.hide_computed_defaults
+    shown = [replace(sent, sql=hide(sent.sql)) for sent in step.statements]
+    return PlannedStep(replace(step, statements=shown), effects, caveats, long_locks)
 
 
 def _find_effects(database: Database, step: Step) -> list[TableEffect]:
@@ -351,7 +353,7 @@ def _make_long_locks(
     """
     is_accepted = database.allow_long_locks or step.allow_long_locks
     lock_causes = scanned.lock_causes or {
-        _explain_long_lock(database.backend, step, scanned): scanned.statement
+        _explain_long_lock(database, step, scanned): scanned.statement
     }
     for lock_cause, statement in lock_causes.items():
         remedy = lock_cause.remedy
@@ -371,13 +373,15 @@ def _make_long_locks(
 
 
 def _explain_long_lock(
-    backend: Backend, step: Step, scanned: TableEffect
+    database: Database, step: Step, scanned: TableEffect
 ) -> LongLockCause:
     """Return why a step takes a long lock, and how to avoid it.
 
     This is the fallback for when analyzing the step's statements didn't give a reason.
     """
+    backend = database.backend
     statement = scanned.statement
+    sql = _abbreviate(statement, database.forecast) if statement else ""
     # First check whether the statement itself can't run online. Prefer that reason to
     # step.lock_cause (such as "its migration also runs Python code or SQL"), since
     # moving such a statement to a separate migration wouldn't avoid the lock.
@@ -390,19 +394,18 @@ def _explain_long_lock(
         return lock_cause
     is_own_sql = statement and not statement.is_generated
     if statement and is_own_sql and statement.locking.lock.blocks >= Blocks.WRITES:
-        return LongLockCause(f"it runs {_abbreviate(statement)}", ACCEPT_LOCK)
+        return LongLockCause(f"it runs {sql}", ACCEPT_LOCK)
     if step.lock_cause:
         return step.lock_cause
     if scanned.assumption or statement is None:
         cause = scanned.assumption or "it updates all rows in one transaction"
         return LongLockCause(cause, ACCEPT_LOCK)
-    return LongLockCause(
-        f"the server can't run {_abbreviate(statement)} online", ACCEPT_LOCK
-    )
+    return LongLockCause(f"the server can't run {sql} online", ACCEPT_LOCK)
 
 
-def _abbreviate(statement: Statement) -> str:
-    return shorten(statement.sql, width=120, placeholder=" ...")
+def _abbreviate(statement: Statement, forecast: Forecast) -> str:
+    sql = forecast.hide_computed_defaults(statement.sql)
+    return shorten(sql, width=120, placeholder=" ...")
 
 
 def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:

@@ -9,6 +9,7 @@ from django.db.backends.base.introspection import FieldInfo
 from django.db.models import Field, Model
 
 from syzygy.analysis.column_types import get_kind, has_capacity_of
+from syzygy.analysis.fields import has_computed_default
 from syzygy.database.backends.base import Backend, Column, Table
 from syzygy.database.journal.records import (
     DefaultPurpose,
@@ -24,6 +25,7 @@ from syzygy.database.rows.defaults import (
     TemporaryValue,
 )
 from syzygy.database.rows.fields import get_field
+from syzygy.migrate.transitional.defaults import is_current_time
 from syzygy.migrate.transitional.elements import ElementName, get_model_column
 from syzygy.migrate.transitional.translation import build_type
 
@@ -40,11 +42,15 @@ def read_default(backend: Backend, entry: Entry, field: Field) -> TemporaryDefau
     column = backend.catalog.read_default(key.table, key.column, field)
     if column is None or column.default is None or definition["is_null"]:
         return TemporaryValue(NULL, purpose)
+    default: TemporaryDefault = TemporaryValue(column.default, purpose)
     if column.is_sql:
         # Escape percent signs twice, for the Func template and for query parameters.
         template = column.default.replace("%", "%%%%")
-        return TemporaryExpression(models.Func(template=template), purpose)
-    return TemporaryValue(column.default, purpose)
+        default = TemporaryExpression(models.Func(template=template), purpose)
+    # A timestamp or a unique field gets an expression instead of the function's value.
+    is_expression = field.unique or is_current_time(field)
+    default.is_computed = has_computed_default(field) and not is_expression
+    return default
 
 
 def find_discrepancy(
