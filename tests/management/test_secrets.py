@@ -401,8 +401,8 @@ def make_secret_fields(**options: Any) -> dict[str, models.Field]:
 
 @pytest.mark.parametrize("change", ["add", "require", "remove"])
 @pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
-def test_plan_hides_the_values_of_callable_defaults(
-    books: Books, change: str, is_large: bool
+def test_plan_and_log_hide_the_values_of_callable_defaults(
+    books: Books, caplog: pytest.LogCaptureFixture, change: str, is_large: bool
 ) -> None:
     """A constant default is in the migration file, so it's shown."""
     fields = make_secret_fields()
@@ -421,6 +421,7 @@ def test_plan_hides_the_values_of_callable_defaults(
     books.add(migrations.AddField("Book", "language", char(default="en-gb")))
     books.add(*operations)
 
+    caplog.set_level(logging.INFO, "syzygy")
     output = migrate("--plan", "-v2") + migrate("--plan", "--format=json")
     output += migrate("--pre-deploy", "--plan", "-v2")
     migrate("--pre-deploy")
@@ -431,6 +432,7 @@ def test_plan_hides_the_values_of_callable_defaults(
         output += migrate("--pre-deploy", "--plan", "-v2")
     migrate()
     output += migrate("shop", "0001", "--plan", "-v2")
+    output += caplog.text
 
     assert not re.findall(r".{,40}(?:hunter2|471147)", output)
     assert "DEFAULT 'en-gb'" in output

@@ -73,7 +73,7 @@ class Forecast:
         """Return an independent copy to plan another step with.
 
         ``caveats`` and ``resolved_tables`` start empty, since they're for one step.
-        ``computed_defaults`` is shared, since the plan hides them in every step.
+        ``computed_defaults`` is shared, since they're hidden in every step.
         """
         statements = defaultdict(list)
         for table, planned in self.statements.items():

@@ -209,7 +209,7 @@ class Reporter:
         title = step.description
         if step.migration:
             title = f"{step.migration}: {title}"
-        log = _StatementLog()
+        log = _StatementLog(self.database.forecast.hide_computed_defaults)
         signals.pre_step.send_robust(self.sender, **arguments)
         start = time.monotonic()
         failure = None
@@ -358,10 +358,12 @@ class Reporter:
 class _StatementLog:
     """A database execute wrapper that collects the statements that succeed.
 
-    Parameters are left out of the log, since they may contain row data.
+    Parameters are left out of the log, since they may contain row data. Django writes
+    defaults into the SQL itself, so each statement goes through ``redact``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, redact: Callable[[str], str]) -> None:
+        self._redact = redact
         self.statements: list[str] = []
         self._length = 0
         self._omitted_count = 0
@@ -369,7 +371,7 @@ class _StatementLog:
     def __call__[T](self, execute: Callable[..., T], sql: object, *args: object) -> T:
         result = execute(sql, *args)
         # The SQL isn't always a str. It can also be bytes or a psycopg Composed object.
-        text = str(sql)
+        text = self._redact(str(sql))
         # A backfill runs the same statements for every batch, so only log them once.
         is_repeated = text in self.statements[-_STATEMENTS_PER_BATCH:]
         if is_repeated or _READS_OR_CONTROLS.match(text) or _RECORDS.match(text):

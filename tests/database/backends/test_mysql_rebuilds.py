@@ -62,7 +62,9 @@ def watching_rewrites() -> Iterator[list[str]]:
         return int(query("SHOW SESSION STATUS LIKE 'Handler_write'")[0][1])
 
     def watch(execute: Any, sql: str, *arguments: Any) -> Any:
-        if "shop_book" not in sql or not sql.startswith(("ALTER", "OPTIMIZE", "/*!")):
+        if "shop_book" not in sql or not sql.startswith(
+            ("ALTER", "OPTIMIZE", "DROP INDEX", "/*!")
+        ):
             return execute(sql, *arguments)
         table_id, writes = read_table_id(), count_writes()
         result = execute(sql, *arguments)
@@ -416,6 +418,21 @@ def test_dropping_the_index_that_holds_the_rows_copies_the_table(
 
     assert rewrites == expected
     assert sorted(column("pages")) == list(range(1, ROW_COUNT + 1))
+
+
+def test_plan_only_tries_drop_index_on_a_copy(books: Books) -> None:
+    deploy_full_table(books)
+    execute("ALTER TABLE shop_book MODIFY id bigint NOT NULL, DROP PRIMARY KEY")
+    execute("ALTER TABLE shop_book ADD UNIQUE a (id), ADD UNIQUE b (pages)")
+    books.add(migrations.RunSQL("DROP INDEX a ON shop_book"))
+
+    assert "rewrites the table" in migrate("--plan", "-v2")
+    assert query("SHOW INDEX FROM shop_book WHERE key_name = 'a'")
+
+    with watching_rewrites() as rewrites:
+        migrate()
+
+    assert rewrites == ["copy"]
 
 
 @pytest.mark.parametrize(
