@@ -20,6 +20,7 @@ from syzygy.database.backends.base import Backend
 _ALTERS_TABLE = r"^((ALTER|CREATE|DROP|RENAME) TABLE|(CREATE|DROP) (\w+ )?INDEX)\b"
 _RENAMES_TABLE = rf"^RENAME TABLE {QUALIFIED_NAME} TO ({QUALIFIED_NAME})"
 _IS_IDEMPOTENT = r"^(MODIFY|ALTER COLUMN|COMMENT)\b"
+_DROPS_OR_CHANGES = r"^(ALTER|CHANGE|DROP|MODIFY|RENAME)\b"
 _ADDS_KEY = rf"^(?:ADD CONSTRAINT|CREATE (?:\w+ )?INDEX) ({NAME})"
 _DROPS_KEY = rf"^DROP (?:INDEX|FOREIGN KEY|CHECK|CONSTRAINT(?: IF EXISTS)?) ({NAME})"
 
@@ -84,6 +85,13 @@ def is_idempotent(sql: str) -> bool:
     """
     actions = _list_actions(sql)
     return all(action.search(_IS_IDEMPOTENT) for action in actions)
+
+
+def may_remove_lines(sql: str) -> bool:
+    """Return whether SQL may drop or change something in a table's definition."""
+    if not find_altered_tables(sql):
+        return False
+    return any(action.search(_DROPS_OR_CHANGES) for action in _list_actions(sql))
 
 
 def is_foreign_key(line: str) -> bool:

@@ -144,8 +144,12 @@ class Progress:
     before_piece: dict[str, str] = field(default_factory=dict)
     before_migration: dict[str, str] = field(default_factory=dict)
     # A hash of each line that Django's statements have removed from a table's SHOW
-    # CREATE TABLE output. Used to notice when a dropped column or index is back.
+    # CREATE TABLE output. Used to notice when a dropped column or index is back. Custom
+    # SQL that may remove a line adds a hash of its statement instead.
     removed: list[str] = field(default_factory=list)
+    # Maps each DROP INDEX action that's waiting for the statement that adds the index's
+    # replacement to the position of its operation, which otherwise counts as finished.
+    deferred_drops: dict[str, int] = field(default_factory=dict)
 
     # Whether any finished piece has changed the database.
     has_effect: bool = False
@@ -201,6 +205,11 @@ class Progress:
         statements = self.statements
         return self.has_dropped or drops_data(statements) or _drops_triggers(statements)
 
+    @property
+    def may_have_removed(self) -> bool:
+        """Whether part of a table, such as a constraint, may be gone or changed."""
+        return bool(self.removed) or self.is_under_way
+
     def after_statement(
         self, before: list[str], after: dict[str, list[str]]
     ) -> Progress:
@@ -215,8 +224,19 @@ class Progress:
         for table, lines in after.items():
             tables[table] = make_digest(lines)
             removed += [make_digest(table, line) for line in set(before) - set(lines)]
-        done = self.done + 1
-        return replace(self, done=done, lines=None, tables=tables, removed=removed)
+        deferred_drops = {
+            action: position
+            for action, position in self.deferred_drops.items()
+            if action not in self.statements[self.done]
+        }
+        return replace(
+            self,
+            done=self.done + 1,
+            lines=None,
+            tables=tables,
+            removed=removed,
+            deferred_drops=deferred_drops,
+        )
 
     def at_start_of_piece(self) -> Progress:
         """Return the progress as if none of the SQL in ``statements`` had run."""

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from typing import cast
 
 import django
 from django.contrib.contenttypes.management import RenameContentType
@@ -21,8 +22,12 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.analysis.sql.text import get_scripts, parse
 from syzygy.database.backends import errors, timeouts
-from syzygy.database.backends.editor import EditorSQL, Params
-from syzygy.migrate.steps.resume.definitions import find_altered_tables, read_lines
+from syzygy.database.backends.editor import Editor, EditorSQL, Params
+from syzygy.migrate.steps.resume.definitions import (
+    find_altered_tables,
+    may_remove_lines,
+    read_lines,
+)
 from syzygy.migrate.steps.resume.outline import Outline, Recovery, get_recovery
 from syzygy.migrate.steps.resume.progress import (
     Place,
@@ -97,6 +102,7 @@ class Tracker:
         statements = None
         if recovery is Recovery.COMPARE and self._may_save:
             statements = self._collect_sql(run)
+            self._note_deferred_drops(place)
         if statements is not None:
             run_statements(point, replace(point.progress, statements=statements))
         elif recovery is Recovery.SKIP:
@@ -111,6 +117,15 @@ class Tracker:
         point.progress = point.progress.after_piece()
         if has_effect and self._may_save:
             point.save(point.progress)
+
+    def _note_deferred_drops(self, place: Place) -> None:
+        """Note the indexes that an operation leaves until they can be replaced."""
+        editor_class = cast("type[Editor]", self.connection.SchemaEditorClass)
+        displaced = editor_class.syzygy_options.index_swaps.displaced
+        actions = [change.action for change in displaced if not change.is_addition]
+        progress = self.point.progress
+        drops = dict.fromkeys(actions, place.position) | progress.deferred_drops
+        self.point.progress = replace(progress, deferred_drops=drops)
 
     def _run_untracked(self, run: _Run) -> None:
         # Open a new schema editor for each operation. An editor runs its deferred SQL
@@ -180,6 +195,8 @@ class Tracker:
         point = self.point
         has_dropped = point.progress.has_dropped or has_drop or drops_data([str(sql)])
         begun = replace(point.progress, has_begun_code=True, has_dropped=has_dropped)
+        if may_remove_lines(str(sql)):
+            begun = replace(begun, removed=[*begun.removed, make_digest(str(sql))])
         if begun == point.progress or not self._may_save:
             point.progress = begun
         elif len(parse(str(sql), "mysql")) > 1:

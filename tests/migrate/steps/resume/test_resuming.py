@@ -1685,7 +1685,9 @@ def test_replayed_progress_of_an_unapplied_migration_runs_nothing(books: Books) 
         execute("ALTER TABLE shop_book ADD x integer")
     schema_before = schema()
 
-    migrate("shop", "0001")
+    # The entry says that a foreign key was dropped, and the table has changed since.
+    with refused_with("schema-not-restored"):
+        migrate("shop", "0001")
 
     assert schema() == schema_before
 
