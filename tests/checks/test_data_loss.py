@@ -262,8 +262,8 @@ def test_nulls_that_may_be_corrected_first_get_a_note_instead_of_a_warning(
     migrate()
 
     for output in (plan, pre_deploy):
-        levels = re.findall(r"(\w+): .* will fail", output)
-        assert levels == ["note"]
+        assert "note: An earlier operation may fix the rows" in output
+        assert "will fail" not in output
         assert "NULL in pages" in output
 
 
@@ -285,7 +285,7 @@ def test_duplicates_are_named_although_a_backfill_replaces_the_nulls(
     pre_deploy = migrate("--pre-deploy")
 
     for output in (plan, pre_deploy):
-        assert re.search(r"will fail.*\n  --> shop.0003_unique", output)
+        assert "will fail because of existing rows.\n  --> shop.0003_unique" in output
         assert (
             "1 duplicate value in shop_book violates the uniqueness of pages" in output
         )

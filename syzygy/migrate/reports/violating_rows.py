@@ -142,7 +142,7 @@ def _diagnose(
     elif counted.outcome is not Outcome.FAILS:
         headline = "The post-deploy stage may fail because of existing rows."
     elif any(_may_correct(other, fields) for other in earlier):
-        headline = "This migration will fail unless the rows are fixed first."
+        headline = "An earlier operation may fix the rows that violate a constraint."
     else:
         level = Level.WARNING
         headline = "The post-deploy stage will fail because of existing rows."
@@ -175,5 +175,5 @@ def _may_correct(info: OperationInfo, fields: Sequence[FieldOrModel]) -> bool:
     if isinstance(operation, AlterField) and info.model:
         return FieldOrModel(info.model, operation.name) in fields
     if isinstance(operation, Backfill):
-        return any(is_backfill_of(info, field) for field in fields)
+        return False  # _count_rows() has left out the rows that it may fix.
     return info.is_about_rows
