@@ -17,6 +17,7 @@ These say what it does:
 - ``row_effects.py`` tells how it changes rows, ``saves.py`` whether it writes back rows
   that it has loaded, and ``field_uses.py`` which fields it assigns or tests.
 - ``random_defaults.py`` recognizes a default that's meant to be random.
+- ``upserts.py`` searches the rest of the project's code for upserts.
 """
 
 from syzygy.analysis.code.code_text import CodeText
@@ -28,6 +29,7 @@ lazy from syzygy.analysis.code.field_uses import find_assigned, tests_for_null
 lazy from syzygy.analysis.code.random_defaults import is_random
 lazy from syzygy.analysis.code.row_effects import RowEffects
 lazy from syzygy.analysis.code.saves import Save, find_unlocked_saves
+lazy from syzygy.analysis.code.upserts import find_upsert
 
 __all__ = [
     "CodeText",
@@ -37,6 +39,7 @@ __all__ = [
     "Save",
     "find_assigned",
     "find_unlocked_saves",
+    "find_upsert",
     "is_random",
     "read_operation",
     "read_words",
