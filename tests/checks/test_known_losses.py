@@ -264,14 +264,31 @@ def test_settings_for_a_packages_losses_work_when_pasted_together(
     codes = set(find_codes(output, "error"))
     assert codes == {"copy-then-drop", "stale-save", "undeclared-stage"}
 
-    for snippet in re.findall(r"\n(?: +from .*\n)? +MIGRATION_\w+ \|?= [^}]*}", output):
-        if "OVERRIDE" not in snippet:  # That's an alternative to ignoring the copy.
-            paste(re.findall(r"MIGRATION_\w+", snippet)[0], snippet, settings)
+    # paste() also asserts that the setting is only printed once.
+    paste("MIGRATION_IGNORED_CHECKS", output, settings)
 
     assert "no issues" in run("check", "--tag=syzygy")
     assert "no errors" in run("check_migrations")
     roll_out()
     assert query("SELECT title, total FROM shop_book") == [("EMMA", 100)]
+
+
+def test_refused_upgrade_fits_a_screen_and_has_one_snippet(
+    books: Books, settings: Any
+) -> None:
+    deploy_emma_with_100_pages(books)
+    mark_as_third_party(books, "shop")
+    books.add(DOUBLE_PAGES)
+    books.add(migrations.RunPython(save_titles_in_capitals))
+
+    error = refusal()
+
+    assert set(find_codes(error, "error")) == {"stale-save", "undeclared-stage"}
+    assert len(error.splitlines()) <= 24
+    assert re.findall(r"MIGRATION_\w+", error) == ["MIGRATION_IGNORED_CHECKS"]
+    paste("MIGRATION_IGNORED_CHECKS", error, settings)
+    roll_out()
+    assert query("SELECT title, pages FROM shop_book") == [("EMMA", 200)]
 
 
 def test_fallback_for_an_app_settles_its_later_upgrades(
@@ -280,7 +297,7 @@ def test_fallback_for_an_app_settles_its_later_upgrades(
     deploy_emma_with_100_pages(books)
     mark_as_third_party(books, "shop")
     books.add(DOUBLE_PAGES)
-    assert "A key with only the app's label covers all of its upgrades" in refusal()
+    assert find_codes(refusal(), "error") == ["undeclared-stage"]
 
     settings.MIGRATION_STAGES_FALLBACK = {"shop": Stage.PRE_DEPLOY}
     roll_out()
@@ -299,7 +316,7 @@ def test_override_chooses_a_packages_stage(
     deploy_emma_with_100_pages(books)
     mark_as_third_party(books, "shop")
     books.add(DOUBLE_PAGES, name="double")
-    assert "MIGRATION_STAGES_OVERRIDE can move a whole file" in refusal()
+    assert find_codes(refusal(), "error") == ["undeclared-stage"]
 
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_double": stage}
     migrate("--pre-deploy")

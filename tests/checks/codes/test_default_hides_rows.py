@@ -11,6 +11,7 @@ from tests.support.books import Books
 from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.sql import applied, column, execute
+from tests.support.third_party import set_third_party
 
 
 def test_db_default_has_to_wait_for_a_later_deployment(books: Books) -> None:
@@ -37,6 +38,22 @@ def test_db_default_has_to_wait_for_a_later_deployment(books: Books) -> None:
     migrate()
 
     assert column("total") == [20, 50, 0]
+
+
+def test_package_is_refused_and_deploys_with_downtime(books: Books) -> None:
+    books.deploy("'a', 2", n=IntegerField())
+    set_third_party(books.monkeypatch, lambda app: app == "shop")
+    books.add(migrations.AddField("Book", "total", IntegerField(null=True)))
+    books.add(Backfill("Book", "total", F("n") * 10), atomic=False)
+    books.add(migrations.AlterField("Book", "total", IntegerField(db_default=0)))
+
+    with refused_with("default-hides-rows") as error:
+        migrate("--pre-deploy")
+    assert 'stop the old release and run "migrate"' in str(error.value)
+
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', 5)")
+    migrate()
+    assert column("total") == [20, 50]
 
 
 @pytest.mark.parametrize(
