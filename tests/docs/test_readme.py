@@ -174,12 +174,14 @@ def test_renamed_field_is_refused(shop: Shop) -> None:
 
 def test_commands_for_ci_accept_a_safe_release(shop: Shop) -> None:
     replace_phone_with_language(shop)
-    commands = re.findall(r"``manage\.py (.+?)``", SECTIONS["Getting started"])
+    # The first command is for the main branch, which the shop has already deployed.
+    _, *commands = re.findall(r"``manage\.py (.+?)``", SECTIONS["Getting started"])
 
-    assert [succeed(shop, command) for command in commands] == [
-        "System check identified no issues (0 silenced).",
-        "Checked 2 migrations: no errors or warnings.",
-    ]
+    check, review, plan = (succeed(shop, command) for command in commands)
+
+    assert check == "System check identified no issues (0 silenced)."
+    assert review == "Checked 2 migrations: no errors or warnings."
+    assert "shop.0002" in plan
 
 
 def test_declared_stage_postpones_the_data_migration(shop: Shop) -> None:
