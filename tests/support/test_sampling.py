@@ -1,10 +1,12 @@
 """``--sample K/N`` selects every Nth test."""
 
 from argparse import ArgumentTypeError
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from tests.support.sampling import read_sample
+from tests.support.sampling import omit_passed, read_sample
 
 
 @pytest.mark.parametrize(
@@ -26,3 +28,16 @@ def test_sample_has_every_nth_test(sample: str, expected: list[str]) -> None:
 def test_invalid_sample_is_rejected(sample: str) -> None:
     with pytest.raises(ArgumentTypeError, match="isn't a sample such as 1/2"):
         read_sample(sample)
+
+
+def test_only_tests_that_have_passed_are_omitted(tmp_path: Path) -> None:
+    report = tmp_path / "report.xml"
+    report.write_text("""<testsuite>
+        <testcase classname="tests.test_a.TestB" name="test_passed[x/y]"/>
+        <testcase classname="tests.test_a" name="test_failed"><failure/></testcase>
+        <testcase classname="tests.test_a" name="test_skipped"><skipped/></testcase>
+    </testsuite>""")
+    names = ["TestB::test_passed[x/y]", "test_failed", "test_skipped", "test_new"]
+    tests = [SimpleNamespace(nodeid=f"tests/test_a.py::{name}") for name in names]
+
+    assert omit_passed(tests, report) == tests[1:]
