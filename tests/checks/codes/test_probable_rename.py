@@ -20,8 +20,8 @@ from django.db.models import (
 from syzygy.operations import ConvertFields
 from tests.support.books import Books
 from tests.support.changes import changed
-from tests.support.commands import migrate, roll_out, run
-from tests.support.diagnostics import find_warnings
+from tests.support.commands import migrate, refusal, roll_out, run
+from tests.support.diagnostics import find_codes, find_warnings
 from tests.support.makemigrations import make
 from tests.support.rollbacks import old_release
 from tests.support.sources import write
@@ -352,3 +352,50 @@ def test_third_party_app_gets_no_warning(books: Books) -> None:
     assert not find_warnings(
         run("check_migrations") + migrate("--pre-deploy"), "probable-rename"
     )
+
+
+@pytest.mark.parametrize(
+    ("name", "field"),
+    [
+        ("_old", CharField(max_length=9, null=True)),
+        ("o_ld", CharField(max_length=9, null=True)),
+        ("_old", TextField(null=True)),
+    ],
+    ids=["leading", "inner", "other type"],
+)
+def test_field_that_only_gains_an_underscore_is_refused_until_it_keeps_its_column(
+    books: Books, name: str, field: Any
+) -> None:
+    old = deploy_models(books, old=CharField(max_length=9, null=True))
+    execute("INSERT INTO shop_book (old, n) VALUES ('a', 0)")
+    books.project.add("shop", "0002_add", [migrations.AddField("book", name, field)])
+    books.project.add("shop", "0003_drop", [migrations.RemoveField("book", "old")])
+    report = run("check_migrations", status=1)
+    assert find_codes(report, "error", "warning") == ["probable-rename"]
+    error = refusal()
+    assert f'{name}: db_column="old"' in error
+
+    delete_listed_migrations(books, error)
+    kept = type(field)(**field.deconstruct()[3], db_column="old")
+    new = changed(old, {"Book.old": None, f"Book.{name}": kept})
+    make(books.project, new)
+    migrate("--pre-deploy")
+    old.apps.get_model("shop", "Book").objects.create(old="b", n=0)
+    new.apps.get_model("shop", "Book").objects.create(**{name: "c"}, n=0)
+    migrate()
+
+    assert column("old") == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("is_package", [False, True], ids=["ignored", "package"])
+def test_loss_of_a_field_that_gains_an_underscore_can_be_accepted(
+    books: Books, is_package: bool
+) -> None:
+    books.deploy("'Emma', 474", pages=IntegerField(null=True))
+    set_third_party(books.monkeypatch, lambda label: is_package)
+    books.add(migrations.AddField("book", "_pages", IntegerField(null=True)))
+    books.add(REMOVE_PAGES, ignore=None if is_package else "probable-rename")
+
+    roll_out()
+
+    assert column("_pages") == [None]
