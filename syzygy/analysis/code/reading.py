@@ -24,6 +24,20 @@ _CHANGING_SCHEMA = {
     "execute",
     "remove_field",
 }
+# Python code that calls none of these is assumed to only read or delete rows.
+_WRITING_METHODS = {
+    "bulk_create",
+    "create",
+    "get_or_create",
+    "bulk_update",
+    "save",
+    "update",
+    "update_or_create",
+    "add",
+    "set",
+    "execute",
+    "executemany",
+}
 # An entry lasts as long as its OperationInfo, so a Reading mustn't refer to that.
 _readings: WeakKeyDictionary[OperationInfo, dict[bool, Reading]] = WeakKeyDictionary()
 
@@ -81,6 +95,11 @@ class Reading:
     def may_change_schema(self) -> bool:
         """Whether Python code may run SQL or edit the schema."""
         return not _CHANGING_SCHEMA.isdisjoint(self.objects.text.names)
+
+    @property
+    def may_store(self) -> bool:
+        """Whether Python code may insert or update rows."""
+        return not _WRITING_METHODS.isdisjoint(self.objects.text.names)
 
     @property
     def may_delete(self) -> bool:

@@ -19,7 +19,8 @@ from syzygy.analysis.code.querysets import (
 )
 from syzygy.analysis.code.reading import Reading
 from syzygy.analysis.sources import find_sources
-from syzygy.analysis.sql.text import NAME, ParsedStatement, is_fully_parsed, parse
+from syzygy.analysis.sql.text import ParsedStatement, is_fully_parsed, parse
+from syzygy.analysis.sql.writes import Write, calls_function, find_writes
 from syzygy.analysis.states import ModelKey
 
 # The methods that change existing rows, and those that write rows in other ways.
@@ -43,29 +44,12 @@ _PRINTS = re.compile(r"print|(\w*log\w*)\.(debug|info|warning|error|exception)")
 _STATIC_MODELS = {("auth", "permission"), ("contenttypes", "contenttype")}
 _STATIC_TABLES = {"auth_permission", "django_content_type"}
 
-_CHANGING_SQL = (
-    r"^(CALL|DELETE|EXECUTE|MERGE|PERFORM|TRUNCATE|UPDATE)\b"
-    r"|^WITH\b.*\b(DELETE|UPDATE)\b"
-    # A column's new type comes with values that aren't just a cast of the old ones.
-    rf"|^ALTER TABLE\b.*\bTYPE\b.*\bUSING (?!CAST\b|\(?{NAME}\)? ?(::[\w ()\[\],]+)?$)"
-)
-_ADDING_SQL = (
-    r"^(INSERT|REPLACE|CREATE (\w+ )?TABLE)\b|^WITH\b.*\bINSERT\b|^SELECT\b.*\bINTO\b"
-)
 # An assignment such as "price = price * 100".
 _SCALES = r"(?:\bSET |, ?)([\w\"`]+) ?= ?\1 ?[-+*/]"
 # A seed may look for its own row with NOT EXISTS.
 _READING_SQL = r"^(?>.*?\bSELECT\b)((?!\bNOT EXISTS\b).)*\bFROM\b"
 # It may also look up the key of a fixed row that it refers to.
 _KEY_LOOKUP = r"(?<=[(,]) ?\( ?SELECT id FROM [^()]+ WHERE [^()]+\)"
-# The functions and keywords that can precede a parenthesis in a SELECT without writing.
-_HARMLESS_IN_SELECT = re.compile(
-    r"all|and|any|array|as|by|case|else|exists|filter|from|in|join|not|on|or|over"
-    r"|select|then|union|using|values|when|where"
-    r"|avg|cast|coalesce|concat|count|format|greatest|least|length|lower|max|min|now"
-    r"|nullif|sum|upper|current_\w+|database|(sqlite_)?version|to_reg\w+|pg_\w+"
-    r"|set_config|(curr|next|set)val"
-)
 
 
 class RowEffects:
@@ -91,6 +75,10 @@ class RowEffects:
             return parse(self.reading.sql)
         return find_statements(self.text, self.code.nodes)
 
+    @cached_property
+    def _sql_writes(self) -> set[Write]:
+        return find_writes(self.statements)
+
     @property
     def is_hidden(self) -> bool:
         """Whether the operation runs other code or SQL, which may do anything."""
@@ -99,20 +87,20 @@ class RowEffects:
         is_python = isinstance(self.reading.operation, RunPython)
         if is_python and "database_forwards" in self.text.names:
             return True  # It runs another operation.
-        return any(map(_calls_function, self.statements))
+        return any(map(calls_function, self.statements))
 
     @property
     def adds_rows(self) -> bool:
         """Whether the operation clearly inserts or saves rows."""
         methods = (node.attr for node in self._methods)
-        return self.has_sql(_ADDING_SQL) or any(map(_ADDS.fullmatch, methods))
+        return Write.INSERT in self._sql_writes or any(map(_ADDS.fullmatch, methods))
 
     @property
     def updates_rows(self) -> bool:
         """Whether the operation clearly updates rows."""
         methods = {node.attr for node in self._methods}
         has_call = methods & {"bulk_update", "save", "update"}
-        return bool(has_call) or self.has_sql(r"^(MERGE|UPDATE)\b|^WITH\b.*\bUPDATE\b")
+        return bool(has_call) or Write.UPDATE in self._sql_writes
 
     @property
     def may_rewrite_good_rows(self) -> bool:
@@ -146,7 +134,7 @@ class RowEffects:
         That's not so if it only inserts fixed rows, only reads, or only changes the
         schema.
         """
-        if self.is_hidden or self.has_sql(_CHANGING_SQL):
+        if self.is_hidden or self._sql_writes - {Write.INSERT}:
             return True
         changed = [node.value for node in self._methods if node.attr in _CHANGES]
         for method in self._methods:
@@ -307,14 +295,6 @@ def _find_printed(code: Code) -> Iterator[ast.AST]:
             case ast.Call(ast.Name() | ast.Attribute(ast.Name()) as function):
                 if _PRINTS.fullmatch(ast.unparse(function).lower()):
                     yield from ast.walk(node)
-
-
-def _calls_function(statement: ParsedStatement) -> bool:
-    """Return whether a statement is a SELECT of a function that may write rows."""
-    if not statement.search(r"^SELECT\b"):
-        return False
-    names = re.findall(rf"(?<!AS )(?<!::)(?<![\w$?])({NAME}) ?\(", statement.masked)
-    return not all(_HARMLESS_IN_SELECT.fullmatch(name.lower()) for name in names)
 
 
 def _find_deleted(code: Code) -> Iterator[ast.expr]:

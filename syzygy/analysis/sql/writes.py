@@ -1,6 +1,44 @@
 """Tell whether SQL may write or copy rows."""
 
-from syzygy.analysis.sql.text import SQL, is_fully_parsed, parse
+import re
+from collections.abc import Sequence
+from enum import Enum, auto
+
+from syzygy.analysis.sql.text import NAME, SQL, ParsedStatement, is_fully_parsed, parse
+
+
+class Write(Enum):
+    """A way in which a statement may write rows."""
+
+    INSERT = auto()
+    UPDATE = auto()
+    DELETE = auto()
+    # It runs a routine or dynamic SQL, which may do anything.
+    UNKNOWN = auto()
+
+
+_WRITES = {
+    Write.INSERT: (
+        r"^(INSERT|REPLACE)\b|^(MERGE|WITH)\b.*\bINSERT\b|^SELECT\b.*\bINTO\b"
+        r"|^CREATE (\w+ )?TABLE\b.*\b(SELECT|AS TABLE)\b"
+    ),
+    Write.UPDATE: (
+        r"^(MERGE|UPDATE)\b|^WITH\b.*\bUPDATE\b"
+        # A column's new type comes with values that aren't just a cast of the old ones.
+        r"|^ALTER TABLE\b.*\bTYPE\b.*\bUSING "
+        rf"(?!CAST\b|\(?{NAME}\)? ?(::[\w ()\[\],]+)?$)"
+    ),
+    Write.DELETE: r"^(DELETE|TRUNCATE)\b|^(MERGE|WITH)\b.*\bDELETE\b",
+    Write.UNKNOWN: r"^(CALL|DO|EXECUTE|PERFORM)\b",
+}
+# The functions and keywords that can precede a parenthesis in a SELECT without writing.
+_HARMLESS_IN_SELECT = re.compile(
+    r"all|and|any|array|as|by|case|else|exists|filter|from|in|join|not|on|or|over"
+    r"|select|then|union|using|values|when|where"
+    r"|avg|cast|coalesce|concat|count|format|greatest|least|length|lower|max|min|now"
+    r"|nullif|sum|upper|current_\w+|database|(sqlite_)?version|to_reg\w+|pg_\w+"
+    r"|set_config|(curr|next|set)val"
+)
 
 # SQL statements that can copy values from one column or table to another.
 COPIES = (
@@ -18,6 +56,26 @@ _ALL_COLUMNS = (
     r"(?<!EXISTS \()\bSELECT (DISTINCT )?\*|\. ?\*|\b(ROW_TO_JSON|TO_JSONB?)\b"
 )
 _CALLS_FUNCTION = r"^SELECT (?!(count|max|pg_\w+|set_config|setval) ?\()[\w.?]+ ?\("
+
+
+def find_writes(statements: Sequence[ParsedStatement]) -> set[Write]:
+    """Return the ways in which statements may write rows, if they may write any."""
+    writes = {
+        write
+        for write, pattern in _WRITES.items()
+        if any(statement.search(pattern) for statement in statements)
+    }
+    if any(map(calls_function, statements)):
+        writes.add(Write.UNKNOWN)
+    return writes
+
+
+def calls_function(statement: ParsedStatement) -> bool:
+    """Return whether a statement is a SELECT of a function that may write rows."""
+    if not statement.search(r"^SELECT\b"):
+        return False
+    names = re.findall(rf"(?<!AS )(?<!::)(?<![\w$?])({NAME}) ?\(", statement.masked)
+    return not all(_HARMLESS_IN_SELECT.fullmatch(name.lower()) for name in names)
 
 
 def explain_sql(sql: SQL) -> str:
