@@ -7,7 +7,8 @@ These modules find the code:
 
 - ``layers.py`` follows it into its helpers, and ``code_text.py`` collects their names
   and strings.
-- ``deferred_imports.py`` finds the helpers that it only imports when it runs.
+- ``deferred_imports.py`` finds the helpers that it only imports when it runs, and
+  ``methods.py`` those that it calls on an object.
 - ``dynamic_code.py`` detects code that may use fields without naming them.
 
 These say what it does:
@@ -25,7 +26,12 @@ from syzygy.analysis.code.dynamic_code import Reach
 from syzygy.analysis.code.layers import Layer
 from syzygy.analysis.code.reading import read_operation, read_words
 lazy from syzygy.analysis.code.executed_sql import runs_sql_from_file
-lazy from syzygy.analysis.code.field_uses import find_assigned, tests_for_null
+lazy from syzygy.analysis.code.field_uses import (
+    find_assigned,
+    find_updated_fields,
+    selects_nulls,
+    tests_for_null,
+)
 lazy from syzygy.analysis.code.random_defaults import is_random
 lazy from syzygy.analysis.code.row_effects import RowEffects
 lazy from syzygy.analysis.code.saves import Save, find_unlocked_saves
@@ -39,10 +45,12 @@ __all__ = [
     "Save",
     "find_assigned",
     "find_unlocked_saves",
+    "find_updated_fields",
     "find_upsert",
     "is_random",
     "read_operation",
     "read_words",
     "runs_sql_from_file",
+    "selects_nulls",
     "tests_for_null",
 ]

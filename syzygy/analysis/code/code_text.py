@@ -4,6 +4,7 @@ This is how Syzygy tells which models and fields a ``RunPython`` mentions withou
 running it. Names and strings are read from code objects, so no source is needed.
 """
 
+import ast
 import re
 import sys
 from collections.abc import Iterable, Iterator
@@ -11,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from string.templatelib import Template
 from types import CodeType, FunctionType, LazyImportType, MethodType, ModuleType
+from typing import TypeIs
 
 from django.conf import settings
 from django.db.migrations.operations.base import Operation
@@ -20,6 +22,7 @@ from django.db.models.expressions import Combinable
 from django.utils.functional import LazyObject
 
 from syzygy import third_party
+from syzygy.analysis.function_source import read_nodes
 
 # Don't mistake ORDER BY and GROUP BY for fields named "order" and "group".
 _CLAUSES = re.compile(r"\b(?:ORDER|GROUP)\s+BY\b", re.IGNORECASE)
@@ -95,9 +98,16 @@ class CodeReader:
 
     def read(self, value: object) -> None:
         """Add the text of a function or any other value, unless it was already read."""
-        if id(value) in self._seen:
-            return
-        self._seen[id(value)] = value
+        # Don't recurse, since a path of helpers can be longer than Python's stack.
+        pending = [value]
+        while pending:
+            value = pending.pop()
+            if id(value) not in self._seen:
+                self._seen[id(value)] = value
+                pending += reversed(list(self._visit(value)))
+
+    def _visit(self, value: object) -> Iterable[object]:
+        """Add a value's own text, and return the values that it leads to."""
         # Use type(), because isinstance() would evaluate a lazy object.
         kind = type(value)
         if issubclass(kind, str):
@@ -111,10 +121,10 @@ class CodeReader:
             self.text.lazy_imports.append(path)
             self.text.add_names(path.rsplit(".", maxsplit=1))
         elif issubclass(kind, LazyObject) and not self.reads_objects:
-            return
+            return []
         elif kind.__module__ != "django.utils.functional":
-            for item in self._get_contents(value):
-                self.read(item)
+            return self._get_contents(value)
+        return []
 
     def _get_contents(self, value: object) -> Iterable[object]:
         match value:
@@ -167,6 +177,20 @@ def get_names(functions: Iterable[FunctionType]) -> set[str]:
     return {name for code in codes for name in code.co_names}
 
 
+def find_called_names(functions: Iterable[FunctionType]) -> set[str]:
+    """Return the names that the functions call, such as "fill" in ``jobs.fill()``."""
+    nodes = [node for function in functions for node in read_nodes(function)]
+    return {get_loaded_name(node.func) for node in nodes if isinstance(node, ast.Call)}
+
+
+def get_loaded_name(node: ast.AST) -> str:
+    """Return the name of the variable or attribute that a node reads, or ""."""
+    match node:
+        case ast.Name(name, ast.Load()) | ast.Attribute(_, name, ast.Load()):
+            return name
+    return ""
+
+
 def get_code_objects(code: CodeType) -> Iterator[CodeType]:
     """Yield a code object, followed by those of any nested functions."""
     yield code
@@ -207,6 +231,11 @@ def _get_attributes(value: object) -> list[object]:
         for name, attribute in attributes.items()
         if name not in {"__doc__", "__module__", "__qualname__"}
     ]
+
+
+def is_class(value: object) -> TypeIs[type]:
+    """Return whether a value is a class, without evaluating a lazy object."""
+    return issubclass(type(value), type)
 
 
 def is_library(module_name: str | None) -> bool:

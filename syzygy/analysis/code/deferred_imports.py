@@ -14,10 +14,17 @@ from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
 from inspect import CO_NEWLOCALS
-from types import CodeType, FunctionType, LazyImportType, ModuleType
+from types import CellType, CodeType, FunctionType, LazyImportType, ModuleType
 from typing import Any
 
-from syzygy.analysis.code.code_text import CodeReader, get_lazy_path, get_names, is_own
+from syzygy.analysis.code.code_text import (
+    CodeReader,
+    find_called_names,
+    get_lazy_path,
+    get_names,
+    is_class,
+    is_own,
+)
 from syzygy.analysis.function_source import read_nodes
 from syzygy.analysis.migration_files import read_file
 
@@ -43,20 +50,26 @@ class ImportFollower:
         self._package = package
         # The reader recognizes a function by its identity, so only make each one once.
         self._get_namespace = cache(_get_namespace)
+        self._followed: set[FunctionType] = set()
 
     def follow(self) -> None:
         """Read what the functions import, and whatever that imports in turn."""
         # The list grows during the loop, as the reader comes across more functions.
         for function in self._reader.text.functions:
-            if is_own(function.__module__, self._package):
+            is_new = function not in self._followed
+            if is_new and is_own(function.__module__, self._package):
+                self._followed.add(function)
                 for value in self._find_imported(function):
                     self._reader.read(value)
 
     def _find_imported(self, function: FunctionType) -> Iterator[object]:
         nodes, names = read_nodes(function), sorted(get_names([function]))
-        uncalled = set(_find_uncalled(nodes))
+        uncalled = set(_find_uncalled(nodes)) - find_called_names([function])
         pending = [path for _, path in _read_imports(nodes, function.__globals__)]
-        pending += filter(None, map(_get_path, map(function.__globals__.get, names)))
+        for name in names:
+            if path := _get_path(function.__globals__.get(name)):
+                # "lazy import a.b" binds "a", and hides an earlier "lazy import a.c".
+                pending += [path, name] if path.startswith(f"{name}.") else [path]
         visited: set[str] = set()
         while pending:
             path = pending.pop()
@@ -73,7 +86,7 @@ class ImportFollower:
                 pending += [f"{source}.{name}" for source in namespace.get(_STAR, ())]
             elif origin := _get_path(value):
                 pending.append(origin)
-            elif not (name in uncalled and callable(value)):
+            elif name not in uncalled or not callable(value) or is_class(value):
                 yield value
             if self._get_namespace(path):  # Any name may be this module's attribute.
                 pending += [f"{path}.{attribute}" for attribute in names]
@@ -163,14 +176,19 @@ def _outline(tree: ast.Module, filename: str, namespace: Namespace) -> Namespace
                 ast.Name(name), _, ast.expr() as value
             ):
                 values[name] = _stand_in(value, namespace)
-            case ast.FunctionDef():
-                # Python would nest a generic function in its type parameters' scope.
+            case ast.FunctionDef() | ast.ClassDef():
+                # Python would nest a generic definition in its type parameters' scope.
                 node.type_params = []
-    return values | _define(compile(tree, filename, "exec"), namespace)
+    values |= _define(compile(tree, filename, "exec"), namespace)
+    for node in tree.body:
+        if isinstance(node, ast.ClassDef):  # The class leads to its bases' methods too.
+            bases = [_stand_in(base, namespace) for base in node.bases]
+            values[node.name] = [values.get(node.name), *bases]
+    return values
 
 
 def _stand_in(value: ast.expr, namespace: Namespace) -> object:
-    """Return a literal, a function that has the names in an alias, or ``None``."""
+    """Return a literal, something that leads to the names in an alias, or ``None``."""
     match value:
         case (
             ast.Name()
@@ -179,18 +197,23 @@ def _stand_in(value: ast.expr, namespace: Namespace) -> object:
         ):
             code = compile(f"lambda: {ast.unparse(value)}", "<alias>", "eval")
             return _define(code, namespace)["<lambda>"]
+        case ast.Call(ast.Name(name) | ast.Attribute(attr=name)) if name[0].isupper():
+            return [_stand_in(value.func, namespace)]  # An instance has its methods.
     with suppress(ValueError, TypeError):
         return ast.literal_eval(value)
     return None
 
 
-def _define(module: CodeType, namespace: Namespace) -> Namespace:
-    """Return the functions that compiled code defines, without their decorators."""
-    return {
-        code.co_name: FunctionType(code, namespace)
-        for code in module.co_consts
-        # The body of a class doesn't have this flag.
-        if isinstance(code, CodeType) and code.co_flags & CO_NEWLOCALS
-        # Only a lambda inside a comprehension would need a closure here.
-        if not code.co_freevars
-    }
+def _define(block: CodeType, namespace: Namespace) -> Namespace:
+    """Return the functions and classes in compiled code, without their decorators."""
+    values: Namespace = {}
+    for code in block.co_consts:
+        if not isinstance(code, CodeType):
+            continue
+        if code.co_flags & CO_NEWLOCALS:
+            closure = tuple(CellType() for _ in code.co_freevars)
+            values[code.co_name] = FunctionType(code, namespace, closure=closure)
+        else:  # It's the body of a class.
+            body = {"__module__": namespace["__name__"], **_define(code, namespace)}
+            values[code.co_name] = type(code.co_name, (), body)
+    return values

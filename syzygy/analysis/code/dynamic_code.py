@@ -14,7 +14,15 @@ from string.templatelib import Template
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from syzygy.analysis.code.code_text import CodeText, get_code_objects, get_names
+from django.core.management import get_commands
+
+from syzygy.analysis.code.code_text import (
+    CodeText,
+    get_code_objects,
+    get_loaded_name,
+    get_names,
+    is_library,
+)
 from syzygy.analysis.function_source import read_nodes
 from syzygy.analysis.sql.writes import explain_sql
 
@@ -118,7 +126,7 @@ def explain_python(
             return Explanation(reason, hides_calls=True)
         nodes += _omit_variables(own_nodes, function)
         strings += _find_strings(own_nodes, function)
-    names = get_names(functions)
+    names = get_names(functions) | _find_runners(functions)
 
     if explanation := _explain_calls(nodes, names, is_own):
         return explanation
@@ -136,6 +144,25 @@ def explain_python(
     return Explanation("")
 
 
+def explain_unfollowed(functions: Iterable[FunctionType]) -> str:
+    """Return why the functions may save rows in a way that can't be checked, or "".
+
+    Django's own commands don't save loaded rows, but any other command may.
+    """
+    for function in functions:
+        nodes = read_nodes(function)
+        if not nodes and get_names([function]) & {"bulk_update", "save"}:
+            return f"the source code of {function.__name__} is missing"
+        runners = _find_runners([function])
+        if "call_command" in runners:
+            djangos = {name for name, app in get_commands().items() if is_library(app)}
+            if _only_runs_commands(nodes, djangos | _SEEDING_COMMANDS):
+                runners.remove("call_command")
+        if runners:
+            return f"it calls {min(runners)}()"
+    return ""
+
+
 def find_executed_sql(text: CodeText) -> list[str]:
     """Return the strings that Python code may run as SQL.
 
@@ -146,7 +173,7 @@ def find_executed_sql(text: CodeText) -> list[str]:
         for function in text.functions
         for node in read_nodes(function)
         if isinstance(node, ast.Call) and node.args
-        if _get_loaded_name(node.func) in _TAKE_SQL
+        if get_loaded_name(node.func) in _TAKE_SQL
     ]
     literals = [str(node.value) for node in arguments if isinstance(node, ast.Constant)]
     return literals if len(literals) == len(arguments) else sorted(text.strings)
@@ -177,6 +204,7 @@ def _omit_variables(nodes: list[ast.AST], function: FunctionType) -> list[ast.AS
     variables: set[str] = set()
     for code in get_code_objects(function.__code__):
         variables.update(code.co_varnames, code.co_cellvars, code.co_freevars)
+    variables.discard("call_command")  # The function may import it.
     return [node for node in nodes if getattr(node, "id", None) not in variables]
 
 
@@ -213,7 +241,7 @@ def _explain_calls(
             return Explanation(reason, hides_calls=True)
     if functions := names & (_RUN_OTHER_CODE | _REACH_ALL):
         hiding = functions & _RUN_OTHER_CODE
-        if _only_runs_seeding_commands(nodes):
+        if _only_runs_commands(nodes, _SEEDING_COMMANDS):
             hiding.discard("call_command")
         return Explanation(f"it calls {min(functions)}()", hides_calls=bool(hiding))
     if any(_is_call_without_arguments(node, "values_list") for node in nodes):
@@ -221,12 +249,24 @@ def _explain_calls(
     return None
 
 
-def _only_runs_seeding_commands(nodes: list[ast.AST]) -> bool:
-    uses = {node for node in nodes if _get_loaded_name(node) == "call_command"}
+def _find_runners(functions: Iterable[FunctionType]) -> set[str]:
+    """Return the functions that run other code, even if they're used under an alias."""
+    names = set()
+    for function in functions:
+        for name in get_names([function]):
+            value = function.__globals__.get(name)
+            names.add(value.__name__ if type(value) is FunctionType else name)
+    return names & _RUN_OTHER_CODE
+
+
+def _only_runs_commands(nodes: list[ast.AST], commands: Collection[str]) -> bool:
+    uses = {node for node in nodes if get_loaded_name(node) == "call_command"}
+    if not uses:
+        return False  # It's called under an alias.
     for node in nodes:
         match node:
             case ast.Call(function, [ast.Constant(command), *_]):
-                if command in _SEEDING_COMMANDS:
+                if command in commands:
                     uses.discard(function)
     return not uses
 
@@ -293,7 +333,7 @@ def _is_piece_of_name(text: str, field_names: Iterable[str]) -> bool:
 
 def _passes_variables(nodes: list[ast.AST], functions: Collection[str]) -> bool:
     """Return whether the code may pass anything but literals to these functions."""
-    uses = {node for node in nodes if _get_loaded_name(node) in functions}
+    uses = {node for node in nodes if get_loaded_name(node) in functions}
     for node in nodes:
         if isinstance(node, ast.Call):
             arguments = [*node.args, *(keyword.value for keyword in node.keywords)]
@@ -311,12 +351,4 @@ def _is_literal(node: ast.AST) -> bool:
 def _is_call_without_arguments(node: ast.AST, function: str) -> bool:
     if not isinstance(node, ast.Call) or node.args or node.keywords:
         return False
-    return _get_loaded_name(node.func) == function
-
-
-def _get_loaded_name(node: ast.AST) -> str:
-    """Return the name of the variable or attribute that a node reads, or ""."""
-    match node:
-        case ast.Name(name, ast.Load()) | ast.Attribute(_, name, ast.Load()):
-            return name
-    return ""
+    return get_loaded_name(node.func) == function

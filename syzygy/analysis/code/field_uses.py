@@ -6,7 +6,10 @@ from collections.abc import Iterator
 from types import FunctionType
 
 from syzygy.analysis.code.code_text import CodeText
+from syzygy.analysis.code.row_effects import RowEffects
+from syzygy.analysis.code.saves import find_saved_fields
 from syzygy.analysis.function_source import read_nodes
+from syzygy.analysis.sql.writes import Write
 
 # The columns in "SET a = 1, b = 2", "SET (a, b) = ..." and "INSERT INTO t (a, b)".
 _ASSIGNED_COLUMNS = re.compile(
@@ -20,6 +23,11 @@ _TEST_FOR_NULL = r"""(?ix)
     | \b {field} \W+ (is \s+ (not \s+)?)? (null|none) \b
     | \b (coalesce|ifnull) \s* \( [^,]* \b {field} \b
 """
+# Matches the ways to select only the rows in which it's NULL.
+_SELECT_NULLS = r"""(?ix)
+    \b filter \( [^()]* \b {field} (=None | __isnull=True)
+    | \b {field} \W* \s is \s (null|none) \b
+"""
 
 
 def find_assigned(text: CodeText) -> set[str]:
@@ -31,6 +39,26 @@ def find_assigned(text: CodeText) -> set[str]:
     for function in text.functions:
         names += _find_assigned(function)
     return {name.lower() for name in names}
+
+
+def find_updated_fields(effects: RowEffects) -> set[str]:
+    """Return the fields or columns that code sets, if that's all that it writes.
+
+    The result is empty if it may insert, delete, or save whole rows.
+    """
+    text = effects.text
+    if text.uses_model_class or effects.sql_writes - {Write.UPDATE}:
+        return set()
+    names = find_assigned(text) if effects.statements else set()
+    for call in effects.find_writing_calls():
+        match call:
+            case ast.Call(ast.Attribute(attr="update"), keywords=keywords):
+                names |= {keyword.arg or "" for keyword in keywords}
+            case ast.Call(ast.Attribute(attr="bulk_update" | "save")):
+                names |= set(find_saved_fields(call)) or {""}
+            case _:
+                return set()
+    return set() if "" in names else names
 
 
 def _find_assigned(function: FunctionType) -> Iterator[str]:
@@ -57,6 +85,11 @@ def _find_assigned(function: FunctionType) -> Iterator[str]:
 def tests_for_null(text: CodeText, name: str, column: str) -> bool:
     """Return whether the code compares a field with NULL, in any way."""
     return _search(text, _TEST_FOR_NULL, name, column)
+
+
+def selects_nulls(text: CodeText, name: str, column: str) -> bool:
+    """Return whether the code looks for the rows in which a field is NULL."""
+    return _search(text, _SELECT_NULLS, name, column)
 
 
 def _search(text: CodeText, pattern: str, *names: str) -> bool:

@@ -1,18 +1,26 @@
 """Follow an operation's code into its helpers, and say where that isn't enough."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from inspect import getattr_static
-from itertools import product
+from inspect import unwrap
 from types import FunctionType, ModuleType
-from typing import cast
+from typing import Any, cast
 
+from django.apps import apps
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ModelState
 
-from syzygy.analysis.code.code_text import CodeReader, CodeText, get_names, is_own
+from syzygy.analysis.code.code_text import (
+    CodeReader,
+    CodeText,
+    find_called_names,
+    get_names,
+    is_class,
+    is_own,
+)
 from syzygy.analysis.code.deferred_imports import ImportFollower
 from syzygy.analysis.code.dynamic_code import Explanation, explain_python
+from syzygy.analysis.code.methods import find_methods, find_model_methods
 from syzygy.analysis.states import ModelKey
 
 _METHOD_TYPES = (FunctionType, cached_property, classmethod, property, staticmethod)
@@ -34,30 +42,44 @@ class Layer(CodeReader):
         self._package, _, _ = str(module).partition(".")
         self.read(roots)
         if not reads_objects:  # An operation or its code may be an object with methods.
-            self._read_methods(*map(type, roots))
+            self._read_all(lambda: find_methods(roots, self.text.names))
         # What's read from here on may be incomplete, since a module that hasn't been
         # executed only shows part of what it does. So it doesn't make code readable.
         self._complete = dict(self._seen)
         # An imported object has many methods that the code doesn't call.
         self.reads_objects = False
-        ImportFollower(self, self._package).follow()
+        self._imports = ImportFollower(self, self._package)
+        if self.text.functions:
+            self._read_all(self._find_helpers)
 
-    def read(self, value: object) -> None:
-        """Read a value. When only following calls, follow cached ones too."""
-        super().read(value)
-        # Code that clears a cache usually doesn't call its function.
-        if not self.reads_objects and "cache_clear" not in self.text.names:
-            super().read(_unwrap_cache(value))
+    def _read_all(self, find: Callable[[], Iterable[object]]) -> None:
+        """Read what a function finds, and the functions behind any caches.
 
-    def _read_methods(self, *classes: type) -> None:
-        """Read the classes' ``__call__()``, and the methods that the code names."""
-        done: set[str] = set()
-        while names := {"__call__", *self.text.names} - done:
-            done |= names
-            for cls, name in product(classes, names):
-                method = getattr_static(cls, name, None)
-                if isinstance(method, FunctionType | classmethod | staticmethod):
-                    self.read(method)
+        Repeat that until there's nothing new, since each helper may lead to more.
+        """
+        while True:
+            found = [*find(), *self._find_cached()]
+            if all(id(value) in self._seen for value in found):
+                return
+            self.read(found)
+
+    def _find_helpers(self) -> list[FunctionType]:
+        """Follow the code's imports, and return the project's methods that it names."""
+        self._imports.follow()
+        text, paths = self.text, self._imports.foreign_paths
+        has_registry = id(apps) in self._seen or "django.apps.apps" in paths
+        has_class = text.uses_model_class or "get_user_model" in text.names
+        methods = [*find_methods(self.values, text.names)]
+        methods += find_model_methods(text.names, are_real=has_registry or has_class)
+        return [method for method in methods if self.is_own(method.__module__)]
+
+    def _find_cached(self) -> Iterable[FunctionType]:
+        functions = filter(None, map(_unwrap_cache, self.values))
+        if "cache_clear" not in self.text.names:
+            return functions
+        # Code that clears a cache usually names its function without calling it.
+        uncalled = self.text.names - find_called_names(self.text.functions)
+        return [function for function in functions if function.__name__ not in uncalled]
 
     def explain_unreadable(
         self, models: Mapping[ModelKey, ModelState], is_used: Callable[[ModelKey], bool]
@@ -103,13 +125,14 @@ class Layer(CodeReader):
         else:
             # Look for methods that the code uses but that weren't read. They may be on
             # a model, a manager, an operation, or a base class of a helper.
-            cls = cast("type", value) if issubclass(kind, type) else kind
+            cls = value if is_class(value) else kind
             for base in cls.__mro__:
                 for name in used_names.intersection(vars(base)):
                     method = vars(base)[name]
-                    is_method = isinstance(method, _METHOD_TYPES)
-                    is_unread = is_method and id(method) not in self._complete
-                    if is_unread and self.is_own(base.__module__):
+                    if not isinstance(method, _METHOD_TYPES):
+                        continue
+                    is_read = id(unwrap(cast("Any", method))) in self._complete
+                    if not is_read and self.is_own(base.__module__):
                         yield f"{base.__name__}.{name}"
 
     def is_own(self, module_name: str | None) -> bool:

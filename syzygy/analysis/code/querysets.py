@@ -7,6 +7,7 @@ to a dictionary, and ``delete()`` may delete one row or all of them.
 import ast
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from enum import Enum, auto
 from types import FunctionType
 from typing import NamedTuple
@@ -195,7 +196,9 @@ class Code:
             # A variable may be computed from itself, as in "rows = rows.filter()".
             self._values[variable] = {_UNKNOWN}
             sources = self._sources[variable]
-            self._values[variable] = set().union(*map(self.evaluate, sources))
+            # A value that passes through hundreds of helpers stays unknown.
+            with suppress(RecursionError):
+                self._values[variable] = set().union(*map(self.evaluate, sources))
         return self._values[variable]
 
     def _call(self, call: ast.Call) -> set[Value]:

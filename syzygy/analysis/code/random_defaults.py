@@ -1,7 +1,7 @@
 """Tell whether a field's default is meant to be random, without calling it."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from types import BuiltinFunctionType, FunctionType
 
@@ -9,11 +9,12 @@ from django.utils.functional import LazyObject
 
 from syzygy.analysis.code.code_text import CodeReader, CodeText, is_library
 from syzygy.analysis.code.deferred_imports import ImportFollower
+from syzygy.utils.provenance import get_package
 
 # The names of functions and modules that generate random values.
 _RANDOM = re.compile(
     r"random|randbits|^rand(int|range|bytes)|^secrets$|^token_(hex|bytes|urlsafe)"
-    r"|uuid[14678]|shortuuid|ulid|nanoid"
+    r"|uuid[14678]|shortuuid|ulid|nanoid|^hexdigest$"
     r"|(generate|make|new)_?(\w+_)?(key|secret|token)(?!s)",
     re.IGNORECASE,
 )
@@ -32,8 +33,7 @@ def _find_names(default: object) -> Iterator[str]:
     reader.read(default)
     # An imported object has many methods that the default doesn't call.
     reader.reads_objects = False
-    package, _, _ = str(getattr(function, "__module__", "")).partition(".")
-    imports = ImportFollower(reader, package)
+    imports = ImportFollower(reader, get_package(function))
     imports.follow()
     yield from reader.text.names
     # A library's code isn't read, so only its origin shows that a function is random,
@@ -51,6 +51,5 @@ def _find_names(default: object) -> Iterator[str]:
 class _Reader(CodeReader):
     """A reader that skips lazy objects, such as settings that are stored in Redis."""
 
-    def read(self, value: object) -> None:
-        if not issubclass(type(value), LazyObject):
-            super().read(value)
+    def _visit(self, value: object) -> Iterable[object]:
+        return [] if issubclass(type(value), LazyObject) else super()._visit(value)

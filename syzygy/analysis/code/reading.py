@@ -8,7 +8,11 @@ from django.db.migrations import RunPython, RunSQL
 from django.db.migrations.operations.base import Operation
 
 from syzygy.analysis.code.code_text import CodeText, is_library
-from syzygy.analysis.code.dynamic_code import computes_model_names, explain_python
+from syzygy.analysis.code.dynamic_code import (
+    computes_model_names,
+    explain_python,
+    explain_unfollowed,
+)
 from syzygy.analysis.code.layers import Layer
 from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.sql.text import parse
@@ -90,6 +94,13 @@ class Reading:
         for statement in parse(self.sql):
             text.add_string(statement.sql)
         return text
+
+    @cached_property
+    def why_unfollowed(self) -> str:
+        """Why the code runs other code that can't be read, or "" if it doesn't."""
+        calls = self.calls
+        functions = calls.text.functions
+        return explain_unfollowed(f for f in functions if calls.is_own(f.__module__))
 
     @property
     def may_change_schema(self) -> bool:

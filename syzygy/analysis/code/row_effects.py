@@ -76,7 +76,8 @@ class RowEffects:
         return find_statements(self.text, self.code.nodes)
 
     @cached_property
-    def _sql_writes(self) -> set[Write]:
+    def sql_writes(self) -> set[Write]:
+        """The ways in which its SQL may write rows."""
         return find_writes(self.statements)
 
     @property
@@ -93,14 +94,14 @@ class RowEffects:
     def adds_rows(self) -> bool:
         """Whether the operation clearly inserts or saves rows."""
         methods = (node.attr for node in self._methods)
-        return Write.INSERT in self._sql_writes or any(map(_ADDS.fullmatch, methods))
+        return Write.INSERT in self.sql_writes or any(map(_ADDS.fullmatch, methods))
 
     @property
     def updates_rows(self) -> bool:
         """Whether the operation clearly updates rows."""
         methods = {node.attr for node in self._methods}
         has_call = methods & {"bulk_update", "save", "update"}
-        return bool(has_call) or Write.UPDATE in self._sql_writes
+        return bool(has_call) or Write.UPDATE in self.sql_writes
 
     @property
     def may_rewrite_good_rows(self) -> bool:
@@ -134,7 +135,7 @@ class RowEffects:
         That's not so if it only inserts fixed rows, only reads, or only changes the
         schema.
         """
-        if self.is_hidden or self._sql_writes - {Write.INSERT}:
+        if self.is_hidden or self.sql_writes - {Write.INSERT}:
             return True
         changed = [node.value for node in self._methods if node.attr in _CHANGES]
         for method in self._methods:
@@ -159,6 +160,12 @@ class RowEffects:
             if self.code.get_kinds(rows) == {Kind.ALL_ROWS}
             for value in self.code.evaluate(rows)
         }
+
+    def find_writing_calls(self) -> Iterator[ast.Call | None]:
+        """Yield the calls of methods that write rows, or ``None`` for one passed on."""
+        for method in self._methods:
+            if method.attr in _CHANGES or _ADDS.fullmatch(method.attr):
+                yield self._get_call(method)
 
     def is_in_new_table(self, node: ast.expr) -> bool:
         """Return whether an expression's rows belong to a model that's being added."""

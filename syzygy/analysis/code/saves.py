@@ -64,7 +64,7 @@ def find_unlocked_saves(
             case ast.Call(ast.Attribute(rows, "bulk_update" | "save")):
                 if node in locked or code.get_kinds(rows) <= own_rows:
                     continue
-                fields = set(_find_updated_fields(node))
+                fields = set(find_saved_fields(node))
                 loads = {*_LOADS, "values", "values_list"} if fields else _LOADS
                 if (fields or _saves_every_field(node)) and names & loads:
                     yield Save(fields, effects.is_in_new_table(rows))
@@ -78,7 +78,7 @@ def _saves_every_field(call: ast.Call) -> bool:
     return False
 
 
-def _find_updated_fields(call: ast.Call) -> Iterator[str]:
+def find_saved_fields(call: ast.Call) -> Iterator[str]:
     """Yield the name of each field that a call writes, or "" if it's computed."""
     named = [
         keyword.value

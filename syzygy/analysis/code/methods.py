@@ -1,0 +1,47 @@
+"""Find the methods that code may call, going by their names."""
+
+from collections.abc import Iterable, Iterator, Set
+from inspect import unwrap
+from types import FunctionType
+
+from django.apps import apps
+from django.db.models import Manager, Model, QuerySet
+
+from syzygy.analysis.code.code_text import is_class
+
+# Using an object may run these without naming them. The last one is a command's.
+_IMPLIED = {"__call__", "__init__", "handle"}
+# Any model has these, so calling one doesn't point to a particular model's version.
+_DJANGO_NAMES = {*dir(Manager), *dir(Model), *dir(QuerySet)}
+
+
+def find_methods(values: Iterable[object], names: Set[str]) -> Iterator[FunctionType]:
+    """Yield the methods of these names that some classes and instances have."""
+    for cls in dict.fromkeys(item if is_class(item) else type(item) for item in values):
+        # A model's save() only carries out a call that's judged in its own right.
+        skipped = {"save"} if issubclass(cls, Model) else set()
+        yield from _get_methods(cls.__mro__, {*names, *_IMPLIED} - skipped)
+
+
+def find_model_methods(names: Set[str], *, are_real: bool) -> Iterator[FunctionType]:
+    """Yield the methods of these names in any model, manager, or queryset.
+
+    Unless the code's models ``are_real``, only include what a historical model keeps:
+    its mixins, and its managers with ``use_in_migrations``.
+    """
+    classes: list[type] = [*QuerySet.__subclasses__()] if are_real else []
+    for model in apps.get_models():
+        for manager in model._meta.managers:
+            if are_real or manager.use_in_migrations:
+                classes += type(manager).__mro__
+        classes += [c for c in model.__mro__ if are_real or not issubclass(c, Model)]
+    return _get_methods(dict.fromkeys(classes), names - _DJANGO_NAMES)
+
+
+def _get_methods(classes: Iterable[type], names: Set[str]) -> Iterator[FunctionType]:
+    for cls in classes:
+        for name in sorted(names & vars(cls).keys()):
+            method = vars(cls)[name]
+            if type(method) in {FunctionType, classmethod, staticmethod}:
+                # A manager wraps the methods that it gets from a queryset.
+                yield unwrap(method)
