@@ -4,6 +4,7 @@ import ast
 from collections.abc import Iterator
 
 from tests.support import ROOT
+from tests.support.commands import run
 
 
 def find_codes(source: str) -> Iterator[str]:
@@ -42,3 +43,17 @@ def test_every_error_code_is_named_by_a_test() -> None:
 
     assert codes
     assert unnamed == set()
+
+
+def test_explain_knows_every_code_that_a_rollback_or_a_late_job_prints() -> None:
+    """If this fails, add a section to ``syzygy/checks/migrate/codes.rst``."""
+    codes = {
+        ast.literal_eval(node.args[1])
+        for path in ROOT.glob("syzygy/checks/migrate/*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "Loss"
+    }
+
+    assert {"late-reverse", "stale-save"} <= codes
+    for code in codes:
+        assert run("check_migrations", "--explain", code).strip()

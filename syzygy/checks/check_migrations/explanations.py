@@ -43,7 +43,16 @@ def read_rules() -> dict[str, str]:
 
     The text is in reStructuredText.
     """
-    path = files("syzygy.stages.rules").joinpath("codes.rst")
+    return _read_codes("syzygy.stages.rules")
+
+
+def read_losses() -> dict[str, str]:
+    """Map each code that ``migrate --accept-loss`` accepts to its documentation."""
+    return _read_codes("syzygy.checks.migrate")
+
+
+def _read_codes(package: str) -> dict[str, str]:
+    path = files(package).joinpath("codes.rst")
     return _split_sections(path.read_text(encoding="utf-8"), r"^(.+)\n~+$")
 
 

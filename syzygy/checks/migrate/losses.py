@@ -25,10 +25,11 @@ class Loss(NamedTuple):
     """Something that a command may lose because of one migration."""
 
     key: MigrationKey
-    # The kind of loss. Diagnostics of the same kind are printed together.
-    name: str
+    # Each code has a section in codes.rst, unless it's also a check's.
+    code: str
     headline: str
     advice: Prose
+    reason: Prose = ()
 
 
 def make_refusal(losses: Iterable[Loss], command: str) -> DiagnosedError:
@@ -37,7 +38,8 @@ def make_refusal(losses: Iterable[Loss], command: str) -> DiagnosedError:
         Diagnostic(
             Level.ERROR,
             loss.headline,
-            name=loss.name,
+            code=loss.code,
+            reason=loss.reason,
             location=format_migration(loss.key),
             advice=loss.advice,
         )

@@ -6,6 +6,7 @@ from django.db.migrations import Migration
 from syzygy.analysis.code import read_words
 from syzygy.analysis.operation_info import analyze_migration
 from syzygy.migrate.planning.planner import Planner
+lazy from syzygy.stages.data_migrations.reverse_copies import find_reversed_code
 
 
 def drops_in_reverse(migration: Migration) -> bool:
@@ -23,15 +24,24 @@ def read_code(migration: Migration) -> set[str]:
     return words
 
 
-def runs_code(planner: Planner, migration: Migration) -> bool:
+def runs_code(
+    planner: Planner, migration: Migration, *, is_backward: bool = False
+) -> bool:
     """Return whether a migration has code or SQL that's routed to this database."""
     alias = planner.connection.alias
+    if is_backward:
+        infos = find_reversed_code(migration)
+    else:
+        infos = [
+            info
+            for top in analyze_migration(migration)
+            for info in top.running_operations
+            if info.is_about_rows
+        ]
     return any(
         info.is_custom
         or router.allow_migrate(
             alias, info.app_label, **getattr(info.operation, "hints", {})
         )
-        for top in analyze_migration(migration)
-        for info in top.running_operations
-        if info.is_about_rows
+        for info in infos
     )

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from django.db.migrations import Migration
 
+from syzygy.analysis.code import read_operation
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.checks.migrate.losses import Loss
 from syzygy.checks.migrate.migration_code import read_code, runs_code
@@ -58,7 +59,10 @@ def _has_left_values(
         if item.id > record.id and run.is_reverted
     }
     infos = {k: analyze_migration(files[k]) for k in runs.keys() & files.keys()}
-    words = read_code(migration)
+    # Code that can't be followed may copy anything.
+    readings = map(read_operation, analyze_migration(migration))
+    is_hidden = any(reading.why_unfollowed for reading in readings)
+    words = None if is_hidden else read_code(migration)
     # The migrations that remove the copy's source, and those that add its target.
     sources = [k for k in infos if _names(words, (info.dropped for info in infos[k]))]
     targets = [k for k in infos if _names(words, (info.added for info in infos[k]))]
@@ -75,7 +79,7 @@ def _has_left_values(
     return is_emptied and not find_reversed_code(files[key])
 
 
-def _names(words: set[str], items: Iterable[FieldOrModel | None]) -> bool:
+def _names(words: set[str] | None, items: Iterable[FieldOrModel | None]) -> bool:
     """Return whether code has the name of any of these fields, models, or tables."""
     for model, name in filter(None, items):
         names = (
@@ -83,6 +87,6 @@ def _names(words: set[str], items: Iterable[FieldOrModel | None]) -> bool:
             if name
             else {model[1], "_".join(model)}
         )
-        if names & words:
+        if words is None or names & words:
             return True
     return False

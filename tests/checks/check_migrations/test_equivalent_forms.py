@@ -40,7 +40,8 @@ pytestmark = pytest.mark.slow
 CODES = [
     code
     for code in EXPLANATIONS
-    if code not in {*NEED_MORE_THAN_A_FILE, "lost-stage", "one-column", "table-copy"}
+    if code not in NEED_MORE_THAN_A_FILE
+    if code not in {"early-upsert", "lost-stage", "one-column", "table-copy"}
     if VENDOR != "sqlite" or code != "long-lock"
 ]
 

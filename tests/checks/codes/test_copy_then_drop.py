@@ -871,7 +871,10 @@ def test_drop_after_untraceable_code_is_refused(books: Books, operation: str) ->
     message = refusal()
 
     assert find_diagnostics(message, "error", "copy-then-drop")
-    assert "can't tell whether shop.0003_step copies shop.book.pages" in message
+    if operation in {"migrations.RunPython(uses_cached)", "Move()"}:  # These are read.
+        assert "shop.0003_step mentions and may copy shop.book.pages" in message
+    else:
+        assert "can't tell whether shop.0003_step copies shop.book.pages" in message
 
 
 def test_migration_without_source_code_is_refused_until_it_is_ignored(

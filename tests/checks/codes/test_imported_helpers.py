@@ -282,6 +282,7 @@ def test_default_with_a_constant_helper_is_applied(
     [
         ("from secrets import choice", "choice(range(10000))"),
         ("from secrets import randbelow as draw", "draw(10000)"),
+        ("from hashlib import md5", "int(md5(b'now').hexdigest()[:3], 16)"),
         ("from random import getrandbits as draw", "draw(16)"),
         ("from uuid import uuid4 as draw", "draw().int % 10000"),
         ("import secrets as source", "source.choice(range(10000))"),
@@ -461,3 +462,108 @@ def test_import_that_would_fail_is_left_to_the_migration(
     done = books_with_helpers.project.run("migrate", "--pre-deploy")
 
     assert done.returncode == 0, done.stderr
+
+
+SHELVES = """
+from django.db import models
+
+class Rows(models.QuerySet):
+    def lengthen(self):
+        for row in self.all():
+            row.pages += 1
+            row.save()
+
+    def lengthen_at_once(self):
+        self.update(pages=models.F("pages") + 1)
+
+class Volume(models.Model):
+    title = models.TextField()
+    pages = models.IntegerField()
+    objects = Rows.as_manager()
+
+    class Meta:
+        app_label, db_table, managed = "press", "shop_book", False
+
+    def add_page(self):
+        self.pages += 1
+        self.save()
+
+    def save(self, **options):
+        super().save(**options)
+
+class Trash(models.Model):
+    class Meta:
+        app_label, managed = "press", False
+
+    def update(self):
+        self.save()
+"""
+
+
+@pytest.mark.parametrize(
+    ("statement", "errors", "pages"),
+    [
+        ("Volume.objects.lengthen()", ["stale-save"], 1),
+        ("for row in Volume.objects.all(): row.add_page()", ["stale-save"], 1),
+        ("Volume.objects.lengthen_at_once()", [], 2),
+        ("Volume.objects.update(pages=2)", [], 2),
+        ("for row in Volume.objects.select_for_update(): row.add_page()", [], 2),
+    ],
+)
+def test_method_of_a_real_model_or_its_queryset_is_read(
+    books_with_helpers: Books, statement: str, errors: list[str], pages: int
+) -> None:
+    project = books_with_helpers.project
+    (project.folder / "shelves.py").write_text(SHELVES)
+    code = f"from shelves import Volume\ndef code(apps, editor):\n  {statement}"
+    stage = "stage = Stage.POST_DEPLOY"
+    write(books_with_helpers, 2, "migrations.RunPython(code)", stage, head=code)
+
+    done = project.run("migrate", "--pre-deploy")
+    if not done.returncode:
+        project.run("migrate")
+
+    assert re.findall(r"error\[(.+?)\]", done.stderr) == errors
+    assert column("pages") == [pages]
+
+
+@pytest.mark.parametrize(
+    ("command", "errors"), [("check", []), ("reprice", ["stale-save"])]
+)
+def test_only_djangos_own_commands_need_no_comment(
+    books_with_helpers: Books, command: str, errors: list[str]
+) -> None:
+    code = f"""
+def code(apps, editor):
+    from django.core.management import call_command
+    call_command("{command}")
+"""
+    stage = "stage = Stage.POST_DEPLOY"
+    write(books_with_helpers, 2, "migrations.RunPython(code)", stage, head=code)
+
+    done = books_with_helpers.project.run("migrate", "--pre-deploy")
+
+    assert re.findall(r"error\[(.+?)\]", done.stderr) == errors
+    assert ("even if it's safe" in done.stderr) == bool(errors)
+
+
+@pytest.mark.parametrize(
+    "body",
+    ["return f{}(rows)", "kept = f{}(rows); return kept"],
+    ids=["returned", "assigned"],
+)
+def test_loss_at_the_end_of_a_path_of_600_helpers_is_refused(
+    books_with_helpers: Books, body: str
+) -> None:
+    helpers = [f"def f{n}(rows): {body.format(n + 1)}" for n in range(600)]
+    helpers += [
+        "def f600(rows): return rows",
+        "def code(apps, editor):",
+        "    for row in f0(apps.get_model('shop', 'Book').objects.all()): row.save()",
+    ]
+    stage, code = "stage = Stage.POST_DEPLOY", "\n".join(helpers)
+    write(books_with_helpers, 2, "migrations.RunPython(code)", stage, head=code)
+
+    done = books_with_helpers.project.run("migrate", "--pre-deploy")
+
+    assert "error[stale-save]" in done.stderr

@@ -20,7 +20,7 @@ RUN_PYTHON_CODE = "migrations.RunPython(code, migrations.RunPython.noop)"
 CODE_TEMPLATE = """
 OLD, NEW = ["title"], ["slug"]
 
-def unreadable(text): return eval("text")
+def unreadable(text): return text or text.serialize()
 
 def code(apps, editor):
     Book = apps.get_model("shop", "Book")
