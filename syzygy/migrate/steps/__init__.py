@@ -10,6 +10,8 @@ Start with ``step.py``. The other modules are:
 - ``adapted_migration.py``: describes a migration that's ready to run.
 - ``collecting.py``: generates a migration's SQL without running it.
 - ``running.py``: runs the migration. A preview uses ``drafting.py`` instead.
+- ``giving_way.py``: rolls back a data migration that keeps clients waiting, unless
+  ``connection_use.py`` has seen it use another connection.
 - ``resume/``: resumes interrupted steps on MySQL.
 - ``unique_swaps.py`` and ``gaps.py``: keep bad rows out while MySQL replaces a
   constraint.

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from copy import copy
 from functools import partial
 
-from django.db.migrations import Migration, SeparateDatabaseAndState
+from django.db.migrations import Migration, RunSQL, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
 from syzygy.analysis.operation_info import (
@@ -47,6 +47,16 @@ def is_plain_ddl(migration: Migration, editor_class: type) -> bool:
         return False
     infos = analyze(migration.operations, migration.app_label)
     return not any(info.may_write_rows for info in flatten_infos(infos))
+
+
+def has_custom_code_or_sql(migration: Migration) -> bool:
+    """Return whether applying a migration runs Python or SQL that its author wrote."""
+    return has_own_apply(migration) or any(
+        isinstance(nested.operation, (Backfill, RunSQL))
+        or runs_project_code(nested.operation, is_backward=False)
+        for info in analyze(migration.operations, migration.app_label)
+        for nested in info.running_operations
+    )
 
 
 def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:
