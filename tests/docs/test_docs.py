@@ -16,7 +16,6 @@ starts is called a story. Its code blocks are handled as follows:
 The README doesn't show all of its setup, so ``test_readme.py`` runs its examples.
 """
 
-import ast
 import re
 import subprocess
 import sys
@@ -148,21 +147,6 @@ def test_settings_that_a_page_names_exist(page: Path) -> None:
 
     others = {"MIGRATION_MODULES", "SYZYGY_TEST_DB", "SYZYGY_TEST_TERMINAL"}
     assert names <= {*conf.SETTINGS, *others}
-
-
-@pytest.mark.slow
-def test_sections_that_messages_name_exist() -> None:
-    """Some messages refer to a section, as in 'See "Seed" in the documentation'."""
-    text = "".join(page.read_text() for page in PAGES)
-    headings = set(re.findall(r"^(.+)\n[=~-]{4,}$", text, re.MULTILINE))
-    named = set()
-    for module in ROOT.glob("syzygy/**/*.py"):
-        for node in ast.walk(ast.parse(module.read_text())):
-            if isinstance(node, ast.Constant) and isinstance(node.value, str):
-                named.update(re.findall(r'"([^"]+)" in the documentation', node.value))
-
-    assert named
-    assert named <= headings
 
 
 @pytest.mark.slow

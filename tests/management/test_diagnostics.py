@@ -43,8 +43,8 @@ error[rename-field]: Renaming this field would break one of the two releases.
           2. If it's the app's latest migration, run "makemigrations --update".
           3. Otherwise, save any handwritten code, delete the migration and any
              that depend on it, and rerun makemigrations.
-    note: To rename the column as well, see "Rename a field" in the
-          documentation.
+    note: To rename the column as well, see
+          "check_migrations --explain rename-field".
 
 note: You can deploy without a fix, but there are risks:
     - The old release may fail until it's shut down (shop_book).
@@ -80,7 +80,7 @@ def test_terminal_wraps_the_lines_that_a_log_keeps_whole(books: Books) -> None:
 
     assert screen == RENAME_FIELD_REPORT_AT_80_COLUMNS.replace("FILE", "0002_step.py")
     # A wrapped line continues at the indentation of its list item, help or reason.
-    line_break = r'\n( {13}| {10}(?=[a-z])| {4}(?="))'
+    line_break = r'\n( {13}| {10}(?=[a-z"])| {4}(?="))'
     assert log == re.sub(line_break, " ", screen)
     assert find_diagnostics(pre_deploy_error) == find_diagnostics(log)
     assert find_codes(log, "error") == ["rename-field"]

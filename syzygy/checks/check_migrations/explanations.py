@@ -27,7 +27,51 @@ Good::
 
 The rows are generated, so a data migration can also fail on values that never occur in
 real data. In that case, add ``# syzygy: ignore[rehearsal]`` to the migration, or supply
-your own values with ``syzygy.rehearsal.values.register_values()``."""
+your own values. To do that, import ``register_values`` from ``syzygy.rehearsal.values``
+in ``models.py``, and put ``@register_values("shop.Product.sku")`` on a function that
+takes ``(field, number)`` and returns a different valid value for each number."""
+
+ROLLBACK = """\
+Only the release that applied a migration can unapply it, so run both of these commands
+from the newer release's code. ``RELEASE`` is the one you're returning to, and
+``migrate --status`` shows its name if you run it from that release's code::
+
+    migrate --pre-deploy --rollback-to RELEASE
+    # Start the old release and stop the new one.
+    migrate --rollback-to RELEASE
+
+Read ``--plan`` first. The second command drops the newer release's columns and tables,
+along with their data. Any columns that the rollback restores come back without theirs.
+
+If you abandoned a release after its ``migrate --pre-deploy`` and have deployed another
+since, run ``migrate APP NAME`` from the abandoned release's code instead, where
+``NAME`` is the last migration to keep. That also drops its columns and tables."""
+
+APPLIED_BY_HAND = """\
+``--fake`` records every migration that the command would have run, so name the one
+that you've applied by hand, and read the plan first::
+
+    migrate APP NAME --plan -v 2
+    # Run any of NAME's statements that haven't run, and do any RunPython's work.
+    migrate APP NAME --fake
+
+If the plan lists an earlier pre-deploy migration, apply that first. If it lists an
+earlier post-deploy one and ``NAME`` is pre-deploy, add ``--pre-deploy`` to both
+commands. If both are post-deploy, apply the earlier one by name once the old release
+has stopped. Afterward, deploy as usual.
+
+Before you name a migration, check that ``showmigrations`` lists it as pending.
+Otherwise, ``migrate APP NAME`` unapplies the later ones and drops their columns, or
+with ``--fake``, marks them as unapplied.
+
+If you unapplied a migration by hand, use the one before it as ``NAME``."""
+
+# The topics that messages refer to, other than checks, rules, losses, and recipes.
+OTHER_TOPICS = {
+    "rehearsal": REHEARSAL,
+    "rollback": ROLLBACK,
+    "applied-by-hand": APPLIED_BY_HAND,
+}
 
 
 def get_explanations() -> dict[str, str]:

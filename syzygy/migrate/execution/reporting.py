@@ -32,7 +32,7 @@ from syzygy.migrate.preview.effects import PlannedStep
 from syzygy.migrate.steps.step import MigrationRun, Step, StepKind
 from syzygy.operations import is_backfill_of
 from syzygy.stages.ordering.split import get_graph_key, get_key
-from syzygy.stages.recipes import CHOOSE_RECIPE
+from syzygy.stages.recipes import CHOOSE_RECIPE, EXPLAIN
 from syzygy.utils import output
 from syzygy.utils.provenance import is_djangos
 from syzygy.utils.redaction import get_message
@@ -320,8 +320,8 @@ class Reporter:
         migration = run.migration
         if run.is_backward or not self._can_fake_only(migration):
             return (
-                'If this change has already been made, see "Record a migration that '
-                'was applied by hand" in the documentation.'
+                "If this change has already been made, see "
+                f'"{EXPLAIN} applied-by-hand".'
             )
         option = output.format_database_options(self.connection.alias)
         command = f"migrate {migration.app_label} {migration.name} --fake{option}"
@@ -406,7 +406,7 @@ def _advise_on_withdrawn(migration: Migration, withdrawn: set[MigrationKey]) -> 
         "you've abandoned that release, restore just the files it applied, delete "
         f"{migration} and any that depend on it, and rerun makemigrations. Save any "
         "handwritten code first. To unapply that release's migrations instead, see "
-        '"Withdrawing a release" in the documentation.'
+        f'"{EXPLAIN} rollback".'
     )
 
 

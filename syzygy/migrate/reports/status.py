@@ -45,6 +45,7 @@ from syzygy.migrate.planning.rollback.pending import (
     find_first_stages,
     find_second_stages,
 )
+from syzygy.stages.recipes import EXPLAIN
 from syzygy.utils.output import (
     format_database_options,
     format_migration,
@@ -305,7 +306,7 @@ def _advise_on_newer(loader: Loader, journal: Journal) -> str:
     return (
         f"There's nothing to run from this code, but it doesn't have {migrations}, "
         "which another release applied. It may not work with this database. If you're "
-        'returning to this code, see "Rolling back" in the documentation.'
+        f'returning to this code, see "{EXPLAIN} rollback".'
     )
 
 
@@ -337,7 +338,7 @@ def _advise_on_leftovers(report: StatusReport, history: History) -> str:
             "There's nothing to run from this code. Another release applied "
             f"{migrations}, so its temporary changes remain ({changes}). If it's live, "
             "run --status from its code. If you've abandoned it, only its code can "
-            'unapply its migrations; see "Withdrawing a release" in the documentation.'
+            f'unapply its migrations; see "{EXPLAIN} rollback".'
         )
     app_labels = {app_label for app_label, _ in owners - unknown}
     if all(map(history.loader.is_foreign, owners - unknown)):

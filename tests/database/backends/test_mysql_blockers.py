@@ -336,6 +336,6 @@ def test_command_still_retries_without_the_privileges_to_find_the_holder(
             sleep=lambda seconds: holder.execute("COMMIT"), monotonic=time.monotonic
         )
         with patch("syzygy.database.backends.timeouts.time", clock):
-            assert "Couldn't tell which session holds the lock. See" in migrate()
+            assert "Couldn't tell which session holds the lock. Look" in migrate()
 
     assert applied() == ["0001", "0002"]

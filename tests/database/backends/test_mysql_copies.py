@@ -360,7 +360,7 @@ def test_text_with_an_empty_default_needs_the_recipe_only_on_mysql_9(
     books.add(migrations.AddField("Book", "x", models.TextField(default="")))
 
     if is_mysql_9():
-        with pytest.raises(CommandError, match="When the server has to copy"):
+        with pytest.raises(CommandError, match="allow_long_locks = True"):
             migrate("--pre-deploy")
         books.correct(migrations.AddField("Book", "x", models.TextField(null=True)))
         books.add(migrations.AlterField("Book", "x", models.TextField(default="")))
@@ -582,9 +582,7 @@ def test_documented_pt_online_schema_change_example_widens_a_key(
     books.count += 1
     books.add(migrations.AddField("Book", "x", models.IntegerField(default=1)))
 
-    assert_check_plan_and_error_advise(
-        "the type of id", '"When the server has to copy"'
-    )
+    assert_check_plan_and_error_advise("the type of id", "allow_long_locks = True")
     assert read_planned_alteration(plan_command) in copy_command
 
     run_while_a_client_inserts(copy_command, home=tmp_path)
@@ -679,9 +677,9 @@ def test_fake_is_not_offered_if_it_would_record_a_postponed_migration(
     with pytest.raises(CommandError) as error:
         migrate("--pre-deploy")
     assert not find_fake_commands(str(error.value))
-    assert "Record a migration that was applied by hand" in str(error.value)
+    assert "--explain applied-by-hand" in str(error.value)
 
-    # Follow that section of the documentation.
+    # Follow that explanation.
     migrate("shop", "0002_remove_n")
     plan = migrate("shop", "0003_add_x", "--plan", "-v", "2")
     for statement in re.findall(r"(ALTER TABLE .*);", plan):
@@ -710,9 +708,9 @@ def test_fake_is_not_offered_if_it_would_record_a_second_operation(
     with pytest.raises(CommandError) as error:
         migrate("--pre-deploy")
     assert not find_fake_commands(str(error.value))
-    assert "Record a migration that was applied by hand" in str(error.value)
+    assert "--explain applied-by-hand" in str(error.value)
 
-    # Follow that section of the documentation.
+    # Follow that explanation.
     migrate("shop", "0001")
     plan = migrate("shop", "0002_add_x_and_y", "--plan", "-v", "2")
     for statement in re.findall(r"(ALTER TABLE .*);", plan):

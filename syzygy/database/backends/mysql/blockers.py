@@ -208,7 +208,7 @@ def _describe_holder(locks: set[_Activity]) -> str:
 def _describe_candidates(transactions: list[_Activity]) -> str:
     unknown = "Couldn't tell which session holds the lock."
     if not transactions:
-        return f'{unknown} See "A lock isn\'t available" in the documentation.'
+        return f"{unknown} Look for an open transaction that has used the table."
     candidates = ", ".join(
         f"process {txn.process} ({txn.seconds} seconds, in {txn.place})"
         for txn in transactions[:_LISTED_CANDIDATES]

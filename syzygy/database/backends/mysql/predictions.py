@@ -47,7 +47,7 @@ from syzygy.diagnostics import Prose
 
 ACCEPT_COPY = (
     "Set allow_long_locks = True in the migration and deploy it when traffic to the "
-    'table is low. See "When the server has to copy" in the documentation.'
+    "table is low."
 )
 _NO_ONLINE_WAY = f"Changing the migration won't avoid the copy. {ACCEPT_COPY}"
 
