@@ -118,6 +118,17 @@ def test_change_that_a_backfills_function_could_notice_stays_behind_it(
     assert find_codes(refusal(), "error") == ["ambiguous-plan"]
 
 
+def test_related_name_stays_behind_a_backfill_that_filters_on_it(books: Books) -> None:
+    books.add(create("Shelf"))
+    books.deploy(shelf=ForeignKey("shop.Shelf", PROTECT, related_name="books"))
+    books.add(AddField("Shelf", "size", IntegerField(null=True)))
+    books.add(Backfill("Shelf", "size", 1, where=Q(books__title="Emma")), atomic=False)
+    renamed = ForeignKey("shop.Shelf", PROTECT, related_name="works")
+    books.add(ADD_PAGES, AlterField("Book", "shelf", renamed))
+
+    assert find_codes(refusal(), "error") == ["ambiguous-plan"]
+
+
 def test_field_is_followed_through_a_rename_and_a_one_off_default(books: Books) -> None:
     books.deploy("'Emma'")
     books.add(AddField("Book", "size", IntegerField(default=1), preserve_default=False))
