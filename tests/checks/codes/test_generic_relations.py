@@ -14,6 +14,7 @@ from tests.support.diagnostics import find_codes, find_diagnostics
 from tests.support.fields import char
 from tests.support.relations import create
 from tests.support.sql import execute, query
+from tests.support.third_party import set_third_party
 
 
 @pytest.fixture(autouse=True)
@@ -101,6 +102,35 @@ def test_move_to_another_app_is_refused(books: Books) -> None:
     [error] = find_diagnostics(refusal(), "error", "rename-content-type")
 
     assert "If press.Comment.target can point to it" in error
+    # tests/docs/test_changes.py follows this advice.
+    assert "move only its class: set app_label in its Meta to the old app" in error
+
+
+@pytest.mark.usefixtures("generic_key")
+def test_packages_content_type_is_moved_during_downtime_as_advised(
+    books: Books,
+) -> None:
+    [(key, _)] = read_content_types()
+    set_third_party(books.monkeypatch, lambda app: app in {"shop", "press"})
+    move_book_to_press(books)
+
+    [error] = find_diagnostics(refusal(), "error", "rename-content-type")
+    assert "set the app_label of the model's ContentType to the new app" in error
+    execute("UPDATE django_content_type SET app_label = 'press' WHERE model = 'book'")
+    migrate()
+
+    sql = "SELECT id, app_label FROM django_content_type WHERE model = 'book'"
+    assert query(sql) == [(key, "press")]
+
+
+@pytest.mark.usefixtures("generic_key")
+def test_downtime_alone_leaves_a_moved_models_content_type_behind(books: Books) -> None:
+    before = read_content_types()
+    move_book_to_press(books)
+
+    migrate()
+
+    assert read_content_types() == before
 
 
 def test_move_is_accepted_without_generic_relations(books: Books) -> None:

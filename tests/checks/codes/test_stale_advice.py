@@ -44,6 +44,11 @@ def code(apps, editor):
     for_each_batch(rows.filter(title__startswith=" "), save_all)
 """
 BACKFILL = 'Backfill("book", "title", from_row=strip, where=models.Q())'
+HIDDEN_LOOP = """
+def code(apps, editor):
+    from django.core.management import call_command
+    call_command("strip_titles")
+"""
 
 # The migration calls these after it has loaded a book, and before it saves it.
 hooks: list[Callable[[], object]] = []
@@ -87,6 +92,30 @@ def test_advice_keeps_what_a_client_writes_after_the_rows_are_loaded(
 ) -> None:
     write(books, 2, operation, attributes, head=HEAD + code)
 
+    deploy_while_a_client_writes()
+
+    assert column("title") == ["a", "c", "d"]
+    assert column("pages") == [2, 1, 4]
+
+
+@only_servers
+def test_commands_code_is_moved_into_the_migration_and_locks_its_rows(
+    books: Books,
+) -> None:
+    books.deploy("' a', 1", "' b', 1", "' c', 1", pages=IntegerField())
+    write(books, 2, RUN_PYTHON, POST_DEPLOY, head=HIDDEN_LOOP)
+    [error] = find_diagnostics(refusal(), "error", "stale-save")
+    assert "help: Move that code into the migration" in error
+    assert "load them with select_for_update()" in error
+
+    write(books, 2, RUN_PYTHON, POST_DEPLOY, head=HEAD + LOCKING_LOOP)
+    deploy_while_a_client_writes()
+
+    assert column("title") == ["a", "c", "d"]
+    assert column("pages") == [2, 1, 4]
+
+
+def deploy_while_a_client_writes() -> None:
     def write_as_client() -> None:
         execute("UPDATE shop_book SET pages = 2 WHERE id = 1")
         execute("DELETE FROM shop_book WHERE id = 2")
@@ -98,6 +127,3 @@ def test_advice_keeps_what_a_client_writes_after_the_rows_are_loaded(
         # The client is expected to block, so don't wait for it to finish.
         hooks.append(lambda: wait([client.submit(write_as_client)], timeout=0.5))
         migrate()
-
-    assert column("title") == ["a", "c", "d"]
-    assert column("pages") == [2, 1, 4]

@@ -13,6 +13,7 @@ from tests.support.commands import migrate, refusal, roll_out, run
 from tests.support.diagnostics import find_diagnostics
 from tests.support.fields import char
 from tests.support.sql import column, execute
+from tests.support.third_party import set_third_party
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
 
@@ -84,6 +85,23 @@ def test_trigger_is_created_again_as_advised(books: Books) -> None:
     execute("INSERT INTO shop_book (title, size) VALUES ('later', 2)")
 
     assert column("title") == ["OLD", "NEW", "LATER"]
+
+
+def test_trigger_on_a_packages_table_is_created_again_during_downtime(
+    books: Books,
+) -> None:
+    books.deploy()
+    execute(CREATE_TRIGGER_SHOUT)
+    set_third_party(books.monkeypatch, lambda app: app == "shop")
+    books.add(migrations.AddField("Book", "size", IntegerField(default=0)))
+    assert "Then create each trigger again before you start" in refusal()
+
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    migrate()
+    execute(CREATE_TRIGGER_SHOUT)  # This would fail if the trigger had survived.
+    execute("INSERT INTO shop_book (title, size) VALUES ('new', 1)")
+
+    assert column("title") == ["OLD", "NEW"]
 
 
 def test_trigger_can_be_dropped_first(books: Books) -> None:
