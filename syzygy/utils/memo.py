@@ -25,11 +25,8 @@ _results: ContextVar[dict[Hashable, object] | None] = ContextVar(
 @contextmanager
 def remembering() -> Iterator[None]:
     """Enable the :func:`recall` cache within the block. Forked processes inherit it."""
-    token = _results.set({})
-    try:
+    with _results.set({}):
         yield
-    finally:
-        _results.reset(token)
 
 
 def recall[T](key: Hashable, compute: Callable[[], T]) -> T:

@@ -489,12 +489,8 @@ class LockTimeouts:
         those locks block the application's queries, if there's a deadlock, or after
         ``GIVE_UP_AFTER_CODE`` seconds.
         """
-        was_retrying = self._is_retrying
-        self._is_retrying = True
-        try:
+        with internals.replacing(self, "_is_retrying", value=True):
             return self._retry(run)
-        finally:
-            self._is_retrying = was_retrying
 
     def _retry[T](self, run: Callable[[], T]) -> T:
         deadline = time.monotonic() + self.give_up_after
@@ -661,12 +657,9 @@ def giving_up_after(connection: BaseDatabaseWrapper, seconds: float) -> Iterator
     if timeouts is None:
         yield
         return
-    previous_limit = timeouts.give_up_after
-    timeouts.give_up_after = min(seconds, previous_limit)
-    try:
+    limit = min(seconds, timeouts.give_up_after)
+    with internals.replacing(timeouts, "give_up_after", limit):
         yield
-    finally:
-        timeouts.give_up_after = previous_limit
 
 
 @contextmanager
@@ -676,9 +669,5 @@ def expecting_delays(connection: BaseDatabaseWrapper) -> Iterator[None]:
     if timeouts is None:
         yield
         return
-    reported_delays = timeouts.reports_delays
-    timeouts.reports_delays = False
-    try:
+    with internals.replacing(timeouts, "reports_delays", value=False):
         yield
-    finally:
-        timeouts.reports_delays = reported_delays

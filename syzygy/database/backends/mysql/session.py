@@ -43,12 +43,11 @@ def changing(
 @contextmanager
 def storing_strictly(connection: BaseDatabaseWrapper) -> Iterator[None]:
     """Run the block in a strict mode."""
-    with changing(connection, "sql_mode", make_strict) as original:
-        token = _lenient_mode.set(None if _is_strict(original) else original)
-        try:
-            yield
-        finally:
-            _lenient_mode.reset(token)
+    with (
+        changing(connection, "sql_mode", make_strict) as original,
+        _lenient_mode.set(None if _is_strict(original) else original),
+    ):
+        yield
 
 
 def show_create_table(backend: Backend, quoted_table: str) -> str:
