@@ -93,7 +93,7 @@ class Summary:
             self._report(diagnose_empty_keys(self.planner, old_release))
         if self.options["verbosity"]:
             self._print_outcome()
-        self._warn_of_postponed_locks()
+        self._report(self._postponed_warnings)
 
     def print_preview(self) -> None:
         """Print the warnings and the plan for ``--plan``."""
@@ -150,7 +150,7 @@ class Summary:
             )
         if self.options["verbosity"] and not self.options["check_unapplied"]:
             self._print_outcome()
-            self._warn_of_postponed_locks()
+            self._report(self._postponed_warnings)
             warnings = [*warnings, *self._violating_rows]
         postponed = self._destructive_by_postponed
         if not plan and not postponed:
@@ -231,10 +231,6 @@ class Summary:
             operation=operation.describe(),
             reason=tuple(counted.paragraph for counted in rows),
         )
-
-    def _warn_of_postponed_locks(self) -> None:
-        """Warn ahead of time about long locks that the post-deploy stage will take."""
-        self._report(self._postponed_warnings)
 
     @property
     def _postponed_warnings(self) -> list[Diagnostic]:
