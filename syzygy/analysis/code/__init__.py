@@ -29,7 +29,7 @@ lazy from syzygy.analysis.code.executed_sql import runs_sql_from_file
 lazy from syzygy.analysis.code.field_uses import (
     find_assigned,
     find_updated_fields,
-    selects_nulls,
+    only_fills_nulls,
     tests_for_null,
 )
 lazy from syzygy.analysis.code.random_defaults import is_random
@@ -48,9 +48,9 @@ __all__ = [
     "find_updated_fields",
     "find_upsert",
     "is_random",
+    "only_fills_nulls",
     "read_operation",
     "read_words",
     "runs_sql_from_file",
-    "selects_nulls",
     "tests_for_null",
 ]

@@ -2,14 +2,15 @@
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from types import FunctionType
 
 from syzygy.analysis.code.code_text import CodeText
+from syzygy.analysis.code.querysets import Code
 from syzygy.analysis.code.row_effects import RowEffects
 from syzygy.analysis.code.saves import find_saved_fields
 from syzygy.analysis.function_source import read_nodes
-from syzygy.analysis.sql.writes import Write
+from syzygy.analysis.sql.writes import Write, find_writes
 
 # The columns in "SET a = 1, b = 2", "SET (a, b) = ..." and "INSERT INTO t (a, b)".
 _ASSIGNED_COLUMNS = re.compile(
@@ -23,10 +24,9 @@ _TEST_FOR_NULL = r"""(?ix)
     | \b {field} \W+ (is \s+ (not \s+)?)? (null|none) \b
     | \b (coalesce|ifnull) \s* \( [^,]* \b {field} \b
 """
-# Matches the ways to select only the rows in which it's NULL.
-_SELECT_NULLS = r"""(?ix)
-    \b filter \( [^()]* \b {field} (=None | __isnull=True)
-    | \b {field} \W* \s is \s (null|none) \b
+# Matches a statement that ends by selecting only the rows in which it's NULL.
+_WHERE_NULL = r"""(?ix)
+    \b where \s (?! .* \b or \b) [^()]* \b {field} \W? \s is \s null \b [^()]* $
 """
 
 
@@ -84,21 +84,61 @@ def _find_assigned(function: FunctionType) -> Iterator[str]:
 
 def tests_for_null(text: CodeText, name: str, column: str) -> bool:
     """Return whether the code compares a field with NULL, in any way."""
-    return _search(text, _TEST_FOR_NULL, name, column)
-
-
-def selects_nulls(text: CodeText, name: str, column: str) -> bool:
-    """Return whether the code looks for the rows in which a field is NULL."""
-    return _search(text, _SELECT_NULLS, name, column)
-
-
-def _search(text: CodeText, pattern: str, *names: str) -> bool:
-    """Search the code's strings, comparisons, and calls for a use of a field."""
     expressions = [
         ast.unparse(node)
         for function in text.functions
         for node in read_nodes(function)
         if isinstance(node, ast.Compare | ast.Call)
     ]
-    pattern = pattern.format(field=f"({'|'.join(map(re.escape, names))})")
+    pattern = _TEST_FOR_NULL.format(field=f"({name}|{re.escape(column)})")
     return any(re.search(pattern, item) for item in [*text.strings, *expressions])
+
+
+def only_fills_nulls(operations: Sequence[RowEffects], name: str, column: str) -> bool:
+    """Return whether operations set a field, but only in rows where it's NULL."""
+    field = f"({name}|{re.escape(column)})"
+    is_limited = []
+    for effects in operations:
+        if effects.is_hidden:
+            return False
+        for statement in effects.statements:
+            # "{}" stands for a part of the statement that's computed.
+            may_name = re.search(rf"(?i)\b{field}\b|{{}}", statement.sql)
+            if may_name and find_writes([statement]):
+                where = re.search(_WHERE_NULL.format(field=field), statement.sql)
+                is_limited.append(bool(where))
+        for call in effects.find_writing_calls():
+            match call:
+                case ast.Call(ast.Attribute(attr="update"), keywords=keywords) if all(
+                    item.arg not in {None, name, f"{name}_id"} for item in keywords
+                ):
+                    continue
+                case ast.Call(
+                    ast.Attribute(rows, "delete" | "save" | "update")
+                ) | ast.Call(ast.Attribute(attr="bulk_update"), [rows, *_]):
+                    is_limited.append(_selects_nulls(rows, name, effects.code))
+                case _:
+                    return False
+    return bool(is_limited) and all(is_limited)
+
+
+def _selects_nulls(rows: ast.expr | None, name: str, code: Code) -> bool:
+    """Return whether rows come from a filter such as ``filter(name=None)``."""
+    test = rf"{name}(_id)?(=None|__isnull=True)"
+    visited = set()
+    while rows not in visited:
+        visited.add(rows)
+        match rows:
+            case ast.Call(ast.Attribute(attr="filter"), keywords=keywords) if any(
+                re.fullmatch(test, ast.unparse(keyword)) for keyword in keywords
+            ):
+                return True
+            case (
+                ast.Call(ast.Attribute(source))
+                | ast.Call(ast.Name("list"), [source])
+                | ast.Subscript(source)
+            ):
+                rows = source
+            case ast.Name() if len(sources := code.get_sources(rows)) == 1:
+                [rows] = sources
+    return False

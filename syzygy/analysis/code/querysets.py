@@ -160,6 +160,12 @@ class Code:
         """Return the models of an expression's values. An unknown one is ``None``."""
         return {value.model for value in self.evaluate(node)}
 
+    def get_sources(self, variable: ast.Name) -> list[ast.expr | None]:
+        """Return the expressions that a variable may hold. ``None`` is unknown."""
+        if variable in self._latest:
+            return [self._latest[variable]]
+        return self._sources.get((self._functions[variable], variable.id)) or [None]
+
     def get_function(self, node: ast.AST) -> FunctionType:
         """Return the function that a node is part of."""
         return self._functions[node]

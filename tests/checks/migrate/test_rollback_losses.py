@@ -155,6 +155,96 @@ class TestLateReverse:
         assert column("price") == [7]
 
 
+def copy_then_fill(apps: Any, editor: Any) -> None:
+    books = apps.get_model("shop", "Book").objects
+    books.exclude(cents=None).update(price=F("cents") / 100)
+    books.filter(price=None).update(price=0)
+
+
+def copy_or_fill_each(apps: Any, editor: Any) -> None:
+    for book in apps.get_model("shop", "Book").objects.select_for_update():
+        book.price = book.cents and book.cents // 100
+        if book.price is None:
+            book.price = 0
+        book.save()
+
+
+def fill_nulls(apps: Any, editor: Any) -> None:
+    books = apps.get_model("shop", "Book").objects
+    books.filter(price=None).update(price=F("cents") / 100)
+    books.update(cents=None)
+
+
+def fill_each_null(apps: Any, editor: Any) -> None:
+    books = apps.get_model("shop", "Book").objects.filter(price__isnull=True)
+    for book in books.select_for_update():
+        book.price = book.cents // 100
+        book.save()
+
+
+class TestLateReverseThatLooksForNulls:
+    """The old release can't write NULL, so filling those in overwrites nothing."""
+
+    COPY = "UPDATE shop_book SET price = cents / 100 WHERE price IS NULL"
+    FILL = "UPDATE shop_book SET price = 0 WHERE price IS NULL"
+
+    def begin_rollback(self, books: Books, reverses: list[Any]) -> str:
+        """Have the old release change a price between the two commands."""
+        books.deploy("'Emma', 5", price=models.IntegerField(default=0))
+        books.add(
+            migrations.AddField("Book", "cents", models.IntegerField(null=True)),
+            migrations.RunSQL(PRICE_TO_CENTS, ""),
+            *(
+                migrations.RunPython(migrations.RunPython.noop, reverse)
+                if callable(reverse)
+                else migrations.RunSQL("", reverse)
+                for reverse in reverses
+            ),
+            stage=Stage.PRE_DEPLOY,
+        )
+        roll_out()
+        old = old_release()
+        migrate("--pre-deploy", "--rollback-to", old)
+        execute("UPDATE shop_book SET price = 9")
+        return old
+
+    @pytest.mark.parametrize(
+        "reverses",
+        [
+            [copy_then_fill],
+            [copy_or_fill_each],
+            [f"{CENTS_TO_PRICE}; {FILL}"],
+            [FILL, CENTS_TO_PRICE],
+            [f"{COPY} OR price <> cents / 100"],
+        ],
+        ids=["update", "loop", "script", "two operations", "or"],
+    )
+    def test_reverse_that_also_writes_other_rows_is_refused(
+        self, books: Books, reverses: list[Any]
+    ) -> None:
+        old = self.begin_rollback(books, reverses)
+
+        with refused_with("late-reverse"):
+            migrate("--rollback-to", old)
+
+        assert column("price") == [9]
+
+    @pytest.mark.parametrize(
+        "reverses",
+        [[fill_nulls], [fill_each_null], [FILL, f"{COPY} AND cents IS NOT NULL"]],
+        ids=["update", "loop", "sql"],
+    )
+    def test_reverse_that_only_fills_them_runs(
+        self, books: Books, reverses: list[Any]
+    ) -> None:
+        old = self.begin_rollback(books, reverses)
+
+        migrate("--rollback-to", old)
+
+        assert applied() == ["0001"]
+        assert column("price") == [9]
+
+
 class TestCascade:
     def test_offered_command_keeps_the_rows(self, books: Books) -> None:
         """The seed's reverse would run while the books still point to the shelf."""
