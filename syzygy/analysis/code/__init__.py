@@ -34,7 +34,7 @@ lazy from syzygy.analysis.code.field_uses import (
 )
 lazy from syzygy.analysis.code.random_defaults import is_random
 lazy from syzygy.analysis.code.row_effects import RowEffects
-lazy from syzygy.analysis.code.saves import Save, find_unlocked_saves
+lazy from syzygy.analysis.code.saves import find_unlocked_saves
 lazy from syzygy.analysis.code.upserts import find_upsert
 
 __all__ = [
@@ -42,7 +42,6 @@ __all__ = [
     "Layer",
     "Reach",
     "RowEffects",
-    "Save",
     "find_assigned",
     "find_unlocked_saves",
     "find_updated_fields",
