@@ -17,7 +17,9 @@ _DJANGO_NAMES = {*dir(Manager), *dir(Model), *dir(QuerySet)}
 
 def find_methods(values: Iterable[object], names: Set[str]) -> Iterator[FunctionType]:
     """Yield the methods of these names that some classes and instances have."""
-    for cls in dict.fromkeys(item if is_class(item) else type(item) for item in values):
+    classes = [item if is_class(item) else type(item) for item in values]
+    # A metaclass may make its classes unhashable.
+    for cls in {id(cls): cls for cls in classes}.values():
         # A model's save() only carries out a call that's judged in its own right.
         skipped = {"save"} if issubclass(cls, Model) else set()
         yield from _get_methods(cls.__mro__, {*names, *_IMPLIED} - skipped)
@@ -44,4 +46,6 @@ def _get_methods(classes: Iterable[type], names: Set[str]) -> Iterator[FunctionT
             method = vars(cls)[name]
             if type(method) in {FunctionType, classmethod, staticmethod}:
                 # A manager wraps the methods that it gets from a queryset.
-                yield unwrap(method)
+                function = unwrap(method)
+                if hasattr(function, "__module__"):  # A built-in method has none.
+                    yield function

@@ -6,6 +6,7 @@ import pytest
 from django.db.models import IntegerField
 
 from tests.support.books import Books
+from tests.support.commands import roll_out
 from tests.support.sources import write
 from tests.support.sql import column
 
@@ -567,3 +568,23 @@ def test_loss_at_the_end_of_a_path_of_600_helpers_is_refused(
     done = books_with_helpers.project.run("migrate", "--pre-deploy")
 
     assert "error[stale-save]" in done.stderr
+
+
+def test_helper_class_may_wrap_a_builtin_and_be_unhashable(books: Books) -> None:
+    code = """
+class Comparable(type):
+    def __eq__(cls, other):
+        return cls is other
+
+class Titles(metaclass=Comparable):
+    normalize = staticmethod(str.lower)
+
+def code(apps, editor):
+    apps.get_model("shop", "Book").objects.update(title=Titles.normalize("KIM"))
+"""
+    books.deploy("'Emma'")
+    write(books, 2, "migrations.RunPython(code)", "stage = Stage.POST_DEPLOY", code)
+
+    roll_out()
+
+    assert column("title") == ["kim"]
