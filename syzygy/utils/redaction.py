@@ -47,8 +47,14 @@ _VALUE_IN_MYSQL_ERROR = re.compile(
     r"|(?<=partition for value ).*|-?\d+\.\d{6}\b",  # Coordinates have six decimals.
     re.DOTALL,
 )
-# Syntax errors, triggers' messages and the client's own errors don't quote any rows.
-_WHOLE_ERRORS_OF_MYSQL = {1064, 1644, *range(2000, 3000)}
+# These errors don't quote any rows.
+_WHOLE_ERRORS_OF_MYSQL = {
+    1064,  # A syntax error.
+    1235,  # A feature that the server doesn't support.
+    1426,  # A precision that's too large for a column.
+    1644,  # A trigger's message.
+    *range(2000, 3000),  # The client's own errors.
+}
 # PostgreSQL's quotes vary with lc_messages. A value after a colon may have none.
 _VALUE_IN_POSTGRESQL_ERROR = re.compile(
     r'(?P<name>\b(column|table|relation|role|parameter|extension) "[^"]*")'

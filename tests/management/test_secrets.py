@@ -261,6 +261,11 @@ def test_value_is_hidden_in_other_errors_of_postgresql(
             "ALTER TABLE shop_book ADD CONSTRAINT c CHECK (title = '')",
             "(?i)constraint .c.",
         ),
+        (
+            "SELECT 1 FROM shop_book WHERE id IN (SELECT id FROM shop_book LIMIT 1)",
+            "doesn't yet support 'LIMIT & IN",
+        ),
+        ("ALTER TABLE shop_book ADD n decimal(70, 2)", "specified for 'n'"),
         ("SELECT 'a' FROM FROM 'b'", "near 'FROM 'b'' at line 1"),
     ],
 )
