@@ -18,6 +18,12 @@ def add_required_field_after(books: Books, statement: str) -> None:
     books.project.write("shop", "_jobs", "def fill(rows): rows.update(cents=0)")
     books.project.write("shop", "_trim", "def trim(rows): rows.update(title='')")
     code = f"""
+class Price(models.Model):
+    LOWEST = 1
+
+    class Meta:
+        abstract = True
+
 def code(apps, editor):
     rows = apps.get_model("shop", "Book").objects.all()
     {statement}
@@ -36,6 +42,7 @@ def code(apps, editor):
         "for row in rows.select_for_update(): row.title = ''; row.save()",
         "editor.execute('DELETE FROM shop_book WHERE id < 0')",
         "from ._trim import trim; trim(rows)",
+        "rows.filter(title='').update(title=Price.LOWEST)",
     ],
 )
 def test_unrelated_repair_is_no_excuse(books: Books, statement: str) -> None:
