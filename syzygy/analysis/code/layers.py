@@ -9,6 +9,7 @@ from typing import Any, cast
 from django.apps import apps
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ModelState
+from django.db.models import Model
 
 from syzygy.analysis.code.code_text import (
     CodeReader,
@@ -20,7 +21,11 @@ from syzygy.analysis.code.code_text import (
 )
 from syzygy.analysis.code.deferred_imports import ImportFollower
 from syzygy.analysis.code.dynamic_code import Explanation, explain_python
-from syzygy.analysis.code.methods import find_methods, find_model_methods
+from syzygy.analysis.code.methods import (
+    find_methods,
+    find_model_methods,
+    omit_namespaces,
+)
 from syzygy.analysis.states import ModelKey
 
 _METHOD_TYPES = (FunctionType, cached_property, classmethod, property, staticmethod)
@@ -68,8 +73,11 @@ class Layer(CodeReader):
         self._imports.follow()
         text, paths = self.text, self._imports.foreign_paths
         has_registry = id(apps) in self._seen or "django.apps.apps" in paths
-        has_class = text.uses_model_class or "get_user_model" in text.names
-        methods = [*find_methods(self.values, text.names)]
+        values = omit_namespaces(self.values, text.functions)
+        has_class = "get_user_model" in text.names or any(
+            is_class(value) and issubclass(value, Model) for value in values
+        )
+        methods = [*find_methods(values, text.names)]
         methods += find_model_methods(text.names, are_real=has_registry or has_class)
         return [method for method in methods if self.is_own(method.__module__)]
 

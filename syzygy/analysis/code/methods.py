@@ -1,5 +1,6 @@
 """Find the methods that code may call, going by their names."""
 
+import ast
 from collections.abc import Iterable, Iterator, Set
 from inspect import unwrap
 from types import FunctionType
@@ -7,7 +8,8 @@ from types import FunctionType
 from django.apps import apps
 from django.db.models import Manager, Model, QuerySet
 
-from syzygy.analysis.code.code_text import is_class
+from syzygy.analysis.code.code_text import get_loaded_name, is_class
+from syzygy.analysis.function_source import read_nodes
 
 # Using an object may run these without naming them. The last one is a command's.
 _IMPLIED = {"__call__", "__init__", "handle"}
@@ -23,6 +25,21 @@ def find_methods(values: Iterable[object], names: Set[str]) -> Iterator[Function
         # A model's save() only carries out a call that's judged in its own right.
         skipped = {"save"} if issubclass(cls, Model) else set()
         yield from _get_methods(cls.__mro__, {*names, *_IMPLIED} - skipped)
+
+
+def omit_namespaces(
+    values: Iterable[object], functions: Iterable[FunctionType]
+) -> list[object]:
+    """Leave out the classes that only provide constants, like ``Order.PAID``."""
+    nodes = [node for function in functions for node in read_nodes(function)]
+    owners = {
+        node.value
+        for node in nodes
+        if isinstance(node, ast.Attribute) and node.attr[0].isupper()
+    }
+    others = {get_loaded_name(node) for node in nodes if node not in owners}
+    names = set(map(get_loaded_name, owners)) - others
+    return [item for item in values if not (is_class(item) and item.__name__ in names)]
 
 
 def find_model_methods(names: Set[str], *, are_real: bool) -> Iterator[FunctionType]:

@@ -481,12 +481,17 @@ class Volume(models.Model):
     title = models.TextField()
     pages = models.IntegerField()
     objects = Rows.as_manager()
+    LEAST_PAGES = 2
 
     class Meta:
         app_label, db_table, managed = "press", "shop_book", False
 
     def add_page(self):
         self.pages += 1
+        self.save()
+
+    def delete(self):
+        self.title = ''
         self.save()
 
     def save(self, **options):
@@ -508,6 +513,13 @@ class Trash(models.Model):
         ("for row in Volume.objects.all(): row.add_page()", ["stale-save"], 1),
         ("Volume.objects.lengthen_at_once()", [], 2),
         ("Volume.objects.update(pages=2)", [], 2),
+        ("for row in Volume.objects.all(): row.delete()", ["stale-save"], 1),
+        (
+            "books = apps.get_model('shop', 'Book').objects; "
+            "books.update(pages=Volume.LEAST_PAGES); books.filter(pages=0).delete()",
+            [],
+            2,
+        ),
         ("for row in Volume.objects.select_for_update(): row.add_page()", [], 2),
     ],
 )

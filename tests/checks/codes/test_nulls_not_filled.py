@@ -39,6 +39,8 @@ def code(apps, editor):
     [
         "rows.filter(title='').update(title='Untitled')",
         "rows.filter(title='').delete()",
+        "rows.exclude(cents=None).update(title='Priced')",
+        "editor.execute('UPDATE shop_book SET title = title WHERE cents > 0')",
         "for row in rows.select_for_update(): row.title = ''; row.save()",
         "editor.execute('DELETE FROM shop_book WHERE id < 0')",
         "from ._trim import trim; trim(rows)",
@@ -60,6 +62,7 @@ def test_unrelated_repair_is_no_excuse(books: Books, statement: str) -> None:
         ("from ._jobs import fill; fill(rows)", [0, 0]),
         ("rows.update(**{f'{unit}s': 0 for unit in ['cent']})", [0, 0]),
         ("rows.delete()", []),
+        ("rows.filter(cents=None).delete()", []),
         ("editor.execute('DELETE FROM shop_book')", []),
     ],
 )
