@@ -52,9 +52,10 @@ _ALLOW_LOCK = (
     '"--allow-long-locks" at a quiet time.'
 )
 _ALLOW_OWN_LOCK = f'{_ALLOW_LOCK} You can also set "allow_long_locks = True" on it.'
-# SQL that asks about the previous statement, which mustn't be one of Syzygy's.
+# SQL that asks about the previous statement, which mustn't be one of Syzygy's. A word
+# in backticks is just a name, such as a column called error_count.
 _READS_LAST_RESULT = re.compile(
-    r"(ROW|WARNING|ERROR)_COUNT|FOUND_ROWS|DIAGNOSTICS|\bSHOW\b", re.IGNORECASE
+    r"(?i)(?<!`)\b((ROW|WARNING|ERROR)_COUNT|FOUND_ROWS|DIAGNOSTICS|SHOW)\b"
 )
 # Held while a second connection is open, or waits for a slot in a pooler. Otherwise, a
 # series of quick migrations could add one such connection each.

@@ -176,6 +176,18 @@ def test_change_to_the_state_does_not_count_as_earlier_code(books: Books) -> Non
     assert "Any earlier operations in the file remain" in assert_gives_way()
 
 
+@only_mysql
+@pytest.mark.parametrize("name", ["error_count", "row_count", "show"])
+def test_column_is_not_mistaken_for_the_previous_result(
+    books: Books, name: str
+) -> None:
+    execute(f"CREATE TABLE log (`{name}` int)")
+    loop = f"for _ in ticks(20): query('SELECT `{name}` FROM log')"
+    write_code(books, f"exclaim(apps); send(3, WRITE)\n{loop}")
+
+    assert_gives_way()
+
+
 # Following the advice
 
 
@@ -347,6 +359,35 @@ def test_backups_maintenance_monitors_and_commands_have_to_wait(books: Books) ->
     assert_finishes("--pre-deploy")
 
 
+@only_postgresql
+def test_wait_for_a_table_is_left_to_the_lock_timeout(
+    books: Books, settings: Any
+) -> None:
+    """A report holds the table, and the readers queue behind the migration's LOCK."""
+    settings.MIGRATION_LOCK_TIMEOUT = 60
+    wait_for_locks = """
+        DO $$ BEGIN
+            WHILE (
+                SELECT count(*) < {} FROM pg_locks
+                JOIN pg_database ON pg_database.oid = database
+                WHERE relation = 'shop_book'::regclass AND datname = current_database()
+            ) LOOP PERFORM pg_sleep(0.02); END LOOP;
+        END $$
+    """.format
+    write_code(
+        books,
+        f"""
+        send(1, "TABLE shop_book", {wait_for_locks(5)!r}, "SELECT pg_sleep(1)")
+        execute({wait_for_locks(1)!r})
+        send(3, {wait_for_locks(2)!r}, "TABLE shop_book")
+        execute("LOCK shop_book")
+        exclaim(apps)
+        """,
+    )
+
+    assert_finishes()
+
+
 # A rerun mustn't repeat committed work
 
 
@@ -371,6 +412,27 @@ def test_code_without_a_transaction_finishes(books: Books) -> None:
     write_code(books, body, attributes=f"{POST_DEPLOY}; atomic = False")
 
     assert_finishes()
+
+
+def test_migrate_that_another_migration_has_called_finishes(books: Books) -> None:
+    """The outer migration is 0003 on "other". It commits a row before the call."""
+    execute("CREATE TABLE log (id int)", "other")
+    write_code(books, f"if editor.connection.alias == 'default': {STALL_BRIEFLY}")
+    write_code(
+        books,
+        """
+        from django.core.management import call_command
+        execute("INSERT INTO log VALUES (1)", "other")
+        call_command("migrate", "shop", "0002")
+        """,
+        attributes=f"{POST_DEPLOY}; atomic = False",
+        number=3,
+    )
+
+    migrate("--database", "other")
+
+    assert read_book() == ("Emma!", 3)
+    assert query("SELECT id FROM log", "other") == [(1,)]
 
 
 @pytest.mark.parametrize("is_open", [True, False])
@@ -460,6 +522,11 @@ def test_code_still_sees_the_result_of_its_previous_statement(books: Books) -> N
         exclaim(apps)
         list(ticks(0.2))
         assert query("SELECT ROW_COUNT()") == [(1,)]
+
+        for sql in ["SELECT @@session.warning_count", "SHOW COUNT(*) WARNINGS"]:
+            query("SELECT 1 / 0")
+            list(ticks(0.2))
+            assert query(sql) == [(1,)]
         """,
     )
 

@@ -20,7 +20,8 @@ _TERMINATE = f"SELECT pg_terminate_backend(pid) FROM {_TRANSACTIONS} AND {_MARK}
 # Find who waits for a row, or to read or write a table. Only the first session in a
 # row's queue waits for the transaction itself, hence the recursion. Leave out backups,
 # maintenance, monitors and other "migrate" commands, as far as this login may see what
-# they're running.
+# they're running. Nobody counts while the migration is itself waiting for a table,
+# since the lock timeout limits that queue, and a retry may well succeed.
 _FIND_WAITERS = rf"""
     WITH RECURSIVE waiting AS MATERIALIZED (
         SELECT pid, virtualtransaction, pg_blocking_pids(pid) AS blockers FROM pg_locks
@@ -30,6 +31,9 @@ _FIND_WAITERS = rf"""
         )
     ), blocked (pid, id) AS (
         SELECT pid, NULL::text FROM {_TRANSACTIONS} AND {_MARK} = %s
+            AND pid NOT IN (
+                SELECT pid FROM pg_locks WHERE locktype = 'relation' AND NOT granted
+            )
         UNION SELECT waiting.pid, virtualtransaction
         FROM waiting JOIN blocked ON blocked.pid = ANY(blockers)
     )
