@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
@@ -26,19 +27,25 @@ def _remember(connection: BaseDatabaseWrapper, **kwargs: object) -> None:
 def reporting_use(report: Callable[[BaseDatabaseWrapper, str], None]) -> Iterator[None]:
     """Call ``report(connection, sql)`` before each statement that runs in the block.
 
-    It's also called, without any SQL, when a connection is opened. The connections that
-    Syzygy opens for itself are left out.
+    It's also called, without any SQL, when a connection is opened or creates a cursor.
+    The connections that Syzygy opens for itself are left out.
     """
-    wrapped: set[BaseDatabaseWrapper] = set()
+    # Maps each connection to its original create_cursor().
+    wrapped: dict[BaseDatabaseWrapper, Callable[..., object]] = {}
 
     def execute(run: Callable[..., object], sql: object, *args: Any) -> object:
         *_, context = args
         report(context["connection"], str(sql))
         return run(sql, *args)
 
+    def create_cursor(connection: BaseDatabaseWrapper, name: object = None) -> object:
+        report(connection, "")  # Its copy() and callproc() bypass execute wrappers.
+        return wrapped[connection](name)
+
     def wrap(connection: BaseDatabaseWrapper) -> None:
         if connection not in wrapped and connection not in own_connections:
-            wrapped.add(connection)
+            wrapped[connection] = connection.create_cursor
+            vars(connection)["create_cursor"] = partial(create_cursor, connection)
             # Don't append it, since execute_wrapper() pops the last one when it exits.
             connection.execute_wrappers.insert(0, execute)
 
@@ -54,5 +61,6 @@ def reporting_use(report: Callable[[BaseDatabaseWrapper, str], None]) -> Iterato
         yield
     finally:
         connection_created.disconnect(report_opening)
-        for connection in list(wrapped):
+        for connection, original in list(wrapped.items()):
+            vars(connection)["create_cursor"] = original
             connection.execute_wrappers.remove(execute)

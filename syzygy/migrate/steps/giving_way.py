@@ -214,7 +214,7 @@ class WatchBetweenStatements(Watch):
     )
 
     def _before_use(self, connection: BaseDatabaseWrapper, sql: str) -> None:
-        if connection is self.backend.connection and self._is_due(sql):
+        if connection is self.backend.connection and sql and self._is_due(sql):
             try:
                 self._poll(self.backend.waiters)
             except errors.Declined as error:

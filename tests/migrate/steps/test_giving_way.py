@@ -448,6 +448,17 @@ def test_code_that_has_used_another_database_finishes(
     assert_finishes()
 
 
+@only_postgresql
+def test_code_that_has_called_a_procedure_in_another_database_finishes(
+    books: Books,
+) -> None:
+    execute("CREATE SEQUENCE calls", "other")
+    call = "connections['other'].cursor().callproc('nextval', ['calls'])"
+    write_code(books, f"{call}; {STALL_BRIEFLY}")
+
+    assert_finishes()
+
+
 def test_code_that_has_used_a_thread_with_an_open_connection_finishes(
     books: Books,
 ) -> None:
