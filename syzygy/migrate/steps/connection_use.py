@@ -1,8 +1,7 @@
 """Notice when the project's code uses any of Django's connections, in any thread."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from contextlib import ExitStack, contextmanager
 from typing import Any
 from weakref import WeakSet
 
@@ -12,6 +11,7 @@ from django.db.backends.signals import connection_created
 from django.dispatch import receiver
 
 from syzygy.database.backends.base import own_connections
+from syzygy.utils.internals import replacing
 
 # Django only lists the current thread's connections, but a pool of threads can keep
 # theirs open from one migration to the next. The async ORM does that, for example.
@@ -30,24 +30,28 @@ def reporting_use(report: Callable[[BaseDatabaseWrapper, str], None]) -> Iterato
     It's also called, without any SQL, when a connection is opened or creates a cursor.
     The connections that Syzygy opens for itself are left out.
     """
-    # Maps each connection to its original create_cursor().
-    wrapped: dict[BaseDatabaseWrapper, Callable[..., object]] = {}
+    wrapped: set[BaseDatabaseWrapper] = set()
+    stack = ExitStack()
 
     def execute(run: Callable[..., object], sql: object, *args: Any) -> object:
         *_, context = args
         report(context["connection"], str(sql))
         return run(sql, *args)
 
-    def create_cursor(connection: BaseDatabaseWrapper, name: object = None) -> object:
-        report(connection, "")  # Its copy() and callproc() bypass execute wrappers.
-        return wrapped[connection](name)
-
     def wrap(connection: BaseDatabaseWrapper) -> None:
-        if connection not in wrapped and connection not in own_connections:
-            wrapped[connection] = connection.create_cursor
-            vars(connection)["create_cursor"] = partial(create_cursor, connection)
-            # Don't append it, since execute_wrapper() pops the last one when it exits.
-            connection.execute_wrappers.insert(0, execute)
+        if connection in wrapped or connection in own_connections:
+            return
+        wrapped.add(connection)
+        original = connection.create_cursor
+
+        def create_cursor(name: str | None = None) -> object:
+            report(connection, "")  # Its copy() and callproc() bypass execute wrappers.
+            return original(name)
+
+        stack.enter_context(replacing(connection, "create_cursor", create_cursor))
+        # Don't append it, since execute_wrapper() pops the last one when it exits.
+        connection.execute_wrappers.insert(0, execute)
+        stack.callback(connection.execute_wrappers.remove, execute)
 
     def report_opening(connection: BaseDatabaseWrapper, **kwargs: object) -> None:
         wrap(connection)
@@ -61,6 +65,4 @@ def reporting_use(report: Callable[[BaseDatabaseWrapper, str], None]) -> Iterato
         yield
     finally:
         connection_created.disconnect(report_opening)
-        for connection, original in list(wrapped.items()):
-            vars(connection)["create_cursor"] = original
-            connection.execute_wrappers.remove(execute)
+        stack.close()
