@@ -23,6 +23,7 @@ from tests.support.crowds import SHORT_TIMES, USE_SHORT_TIMES, wait_for_clients
 from tests.support.diagnostics import refused_with
 from tests.support.logins import as_role, as_user, connecting_with
 from tests.support.marks import is_mariadb, only_mysql, only_postgresql, only_servers
+from tests.support.own_server import own_server
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import write
@@ -654,6 +655,16 @@ def test_only_a_slow_migration_says_why_mysql_cannot_watch_it(
 
     with as_user(books, "ALL"):
         assert assert_finishes().count(UNABLE) == lines
+
+
+@only_mysql
+def test_only_mariadb_can_watch_without_the_performance_schema(books: Books) -> None:
+    with own_server("--performance-schema=OFF"):
+        migrate()
+        execute("INSERT INTO shop_book (title, pages) VALUES ('Emma', 0)")
+        write_code(books, "exclaim(apps); work(1)")
+
+        assert (UNABLE in assert_finishes()) != is_mariadb()
 
 
 @only_postgresql

@@ -43,6 +43,8 @@ class MySQLWaiters(Waiters):
         is_mariadb = server.is_mariadb(self.connection)
         sql = _FIND_WAITERS_ON_MARIADB if is_mariadb else _FIND_WAITERS
         with self.backend.optional():
+            if not is_mariadb and self._query("SELECT @@performance_schema") == [(0,)]:
+                raise errors.Declined("The Performance Schema is turned off.")
             transactions = self._query(_READ_TRANSACTION)
             if not transactions:
                 return set()  # It hasn't used an InnoDB table yet.
