@@ -73,12 +73,14 @@ class Layer(CodeReader):
         self._imports.follow()
         text, paths = self.text, self._imports.foreign_paths
         has_registry = id(apps) in self._seen or "django.apps.apps" in paths
-        values = omit_namespaces(self.values, text.functions)
+        # If a library uses the name of a model's method, that's a coincidence.
+        callers = [item for item in text.functions if self.is_own(item.__module__)]
+        values = omit_namespaces(self.values, callers)
         has_class = "get_user_model" in text.names or any(
             is_class(value) and issubclass(value, Model) for value in values
         )
         methods = [*find_methods(values, text.names)]
-        methods += find_model_methods(text.names, are_real=has_registry or has_class)
+        methods += find_model_methods(callers, are_real=has_registry or has_class)
         return [method for method in methods if self.is_own(method.__module__)]
 
     def _find_cached(self) -> Iterable[FunctionType]:

@@ -8,13 +8,14 @@ from types import FunctionType
 from django.apps import apps
 from django.db.models import Manager, Model, QuerySet
 
-from syzygy.analysis.code.code_text import get_loaded_name, is_class
+from syzygy.analysis.code.code_text import get_loaded_name, get_names, is_class
 from syzygy.analysis.function_source import read_nodes
 
 # Using an object may run these without naming them. The last one is a command's.
 _IMPLIED = {"__call__", "__init__", "handle"}
 # Any model has these, so calling one doesn't point to a particular model's version.
-_DJANGO_NAMES = {*dir(Manager), *dir(Model), *dir(QuerySet)}
+# Seeds often call ContentType's get_for_model(), and projects reuse that name too.
+_DJANGO_NAMES = {*dir(Manager), *dir(Model), *dir(QuerySet), "get_for_model"}
 
 
 def find_methods(values: Iterable[object], names: Set[str]) -> Iterator[FunctionType]:
@@ -42,8 +43,10 @@ def omit_namespaces(
     return [item for item in values if not (is_class(item) and item.__name__ in names)]
 
 
-def find_model_methods(names: Set[str], *, are_real: bool) -> Iterator[FunctionType]:
-    """Yield the methods of these names in any model, manager, or queryset.
+def find_model_methods(
+    callers: Iterable[FunctionType], *, are_real: bool
+) -> Iterator[FunctionType]:
+    """Yield the methods that some functions name in any model, manager, or queryset.
 
     Unless the code's models ``are_real``, only include what a historical model keeps:
     its mixins, and its managers with ``use_in_migrations``.
@@ -54,7 +57,15 @@ def find_model_methods(names: Set[str], *, are_real: bool) -> Iterator[FunctionT
             if are_real or manager.use_in_migrations:
                 classes += type(manager).__mro__
         classes += [c for c in model.__mro__ if are_real or not issubclass(c, Model)]
+    names = {name for caller in callers for name in _find_attributes(caller)}
     return _get_methods(dict.fromkeys(classes), names - _DJANGO_NAMES)
+
+
+def _find_attributes(function: FunctionType) -> set[str]:
+    """Return the attributes that a function uses, or all names if it has no source."""
+    if nodes := read_nodes(function):
+        return {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    return get_names([function])
 
 
 def _get_methods(classes: Iterable[type], names: Set[str]) -> Iterator[FunctionType]:
