@@ -34,13 +34,14 @@ def find_upsert(app_label: str, names: Collection[str], table: str) -> Path | No
     ``names`` has the class names of the table's model and its proxies. The search
     covers the project's own code and the model's app.
     """
+    model_name = rf"\b({'|'.join(names)})(Manager|QuerySet)?\b"
     for path, content in _read_candidates(_find_places(app_label)).items():
         # The patterns only need identifiers, so the exact encoding doesn't matter.
         text = content.decode(errors="replace")
         if _has_sql_upsert(text, names, table):
             return path
-        is_named = re.search(rf"\b({'|'.join(names)})(Manager|QuerySet)?\b", text)
-        if is_named and "_conflicts" in text and _has_orm_upsert(content, names):
+        may_upsert = "_conflicts" in text and re.search(model_name, text)
+        if may_upsert and _has_orm_upsert(content, names):
             return path
     return None
 
@@ -91,6 +92,8 @@ def _list_sources(place: Path) -> Iterator[Path]:
 
 
 def _has_sql_upsert(text: str, names: Collection[str], table: str) -> bool:
+    if table.lower() not in text.lower() and "._meta.db_table" not in text:
+        return False  # The patterns are slow, so rule out most files first.
     target = rf"(\w+\W*\.\W*)?{re.escape(table)}\b"
     if re.search(rf"\b({'|'.join(names)})\._meta\.db_table\b", text):
         target += "|[{%+]"  # The table's name may be formatted into the statement.
