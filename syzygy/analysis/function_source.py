@@ -33,8 +33,9 @@ def _has_code(definition: ast.AST, code: CodeType) -> bool:
 
 # Cached because the same module may be parsed many times. For example, a database
 # router's allow_migrate() is inspected once per migration to see whether it uses the
-# "model" hint. The source text is the key, so entries can't go stale.
-@lru_cache(maxsize=16)
+# "model" hint. The source text is the key, so entries can't go stale. A migration's
+# helpers are read several times in turn, so there must be room for all their modules.
+@lru_cache(maxsize=256)
 def _find_definitions(source: bytes) -> dict[tuple[str, int], list[ast.AST]]:
     """Return a module's function definitions, keyed by name and first line number."""
     try:
