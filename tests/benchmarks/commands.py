@@ -3,7 +3,7 @@
     python -m tests.benchmarks.commands
 
 The project has 2,000 migrations, all of them applied. This measures CPU time, so a busy
-machine has little effect.
+machine has little effect. The exit status is 1 if ``check`` is over its limit.
 """
 
 import os
@@ -15,6 +15,8 @@ from tempfile import TemporaryDirectory
 
 from tests.support import ROOT
 
+# The most that "check" may take, as a multiple of Django's time.
+CHECK_RATIO = 4
 APPS, MIGRATIONS, RUNS = 20, 100, 5
 COMMANDS = [
     ("migrate", "staged"),
@@ -106,25 +108,28 @@ def measure_command(folder: Path, settings: str, command: str) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def main() -> None:
+def main() -> int:
+    ratios = {}
     with TemporaryDirectory() as name:
         folder = Path(name)
         write_project(folder)
         measure_command(folder, "plain", "migrate --fake")
-        measure_command(
-            folder, "staged", "check"
-        )  # From now on, all modules are compiled.
+        measure_command(folder, "staged", "check")  # Compile the modules.
         for command, settings in COMMANDS:
-            plain, own = [
-                min(measure_command(folder, each, command) for _ in range(RUNS))
-                for each in ("plain", settings)
-            ]
+            # The runs alternate, so that other work on the machine affects both alike.
+            plain_times, own_times = [], []
+            for _ in range(RUNS):
+                plain_times.append(measure_command(folder, "plain", command))
+                own_times.append(measure_command(folder, settings, command))
+            plain, own = min(plain_times), min(own_times)
+            ratios[command, settings] = own / plain
             ratio = f"{own / plain:.2f} times as long"
             note = " with MIGRATION_STAGES_BASELINE" * (settings == "adopted")
             sys.stdout.write(
                 f"{command:16} {ratio} ({plain:.1f} s, {own:.1f} s){note}\n"
             )
+    return 1 if ratios["check", "staged"] > CHECK_RATIO else 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

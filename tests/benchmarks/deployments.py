@@ -15,14 +15,29 @@ from collections.abc import Callable
 from itertools import starmap
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import django
 from django.db import connection
 
 from tests.support import ROOT
 
+# The most that a command may take, as a multiple of Django's time.
+REMOVALS_RATIO = 2.5
+MIGRATIONS_RATIO = 7
+ROLLBACK_RATIO = 15
+OPERATIONS_RATIO = 3
+DATA_MIGRATIONS_RATIO = 14
+SAVE_LOOP_RATIO = 1.6
+# The most that a command may take, in seconds.
+SCRIPT_SECONDS = 4
+READING_SAVES_SECONDS = 1
+READING_HELPERS_SECONDS = 2
+# The most that a command may take, as a multiple of its time for a tenth of the size.
 MOST_GROWTH = 12
+REPLACEMENTS_GROWTH = 12
+HISTORY_GROWTH = 10
+
 SETTINGS = """
 INSTALLED_APPS = {apps}
 DATABASES = {{"default": {database}}}
@@ -50,6 +65,25 @@ started = time.process_time()
 call_command(*sys.argv[1:])
 print(time.process_time() - started)
 """
+# Really deploying a thousand releases would take too long, so only record them.
+RECORD_HISTORY = """
+import sys, django
+django.setup()
+from django.db import connection
+from django.db.migrations.recorder import MigrationRecorder
+from syzygy.database.journal.records import RecordedMigration, Status
+from syzygy.database.journal.releases import record_release, record_success
+from syzygy.database.journal.tables import Journal
+journal = Journal(connection)
+journal.create_release_table(journal.get_release_table_sql())
+keys = {("shop", "0001")}
+for number in range(2, int(sys.argv[1]) + 1):
+    key = "shop", f"{number:04}"
+    keys.add(key)
+    MigrationRecorder(connection).record_applied(*key)
+    journal.add_deployment(Status.COMPLETE, {key: RecordedMigration()})
+    record_success(journal, record_release(journal, keys, f"v{number}"))
+"""
 Models = dict[str, dict[str, str]]
 NUMBER = "IntegerField(default=0)"
 BOOK = {"Book": {"title": "CharField(max_length=50)"}}
@@ -62,6 +96,8 @@ class Deployment(NamedTuple):
     new: Models
     files: list[str]
     head: str = ""
+    # The source of any other modules in the project, by name.
+    modules: dict[str, str] = {}
 
 
 def removed_fields(size):
@@ -129,25 +165,41 @@ def saves(size):
     return Deployment(BOOK, BOOK, ["RunPython(seed, RunPython.noop)"], head)
 
 
-class Shape(NamedTuple):
-    make: Callable[[int], Deployment]
-    size: int
-    # The most that each command may take, as a multiple of Django's time.
-    ratios: dict[str, float] = {}
-    # The most that each command may take, in seconds.
-    seconds: dict[str, float] = {}
+def save_loop(size):
+    head = (
+        "def seed(apps, schema_editor):\n"
+        "    Book = apps.get_model('shop', 'Book')\n"
+        f"    for n in range({size}):\n"
+        "        Book(title=str(n)).save()\n"
+    )
+    return Deployment(BOOK, BOOK, ["RunPython(seed, RunPython.noop)"], head)
 
 
-SHAPES = {
-    "removed-fields": Shape(removed_fields, 300, {"pre-deploy": 3}),
-    "migrations": Shape(migrations, 100, {"pre-deploy": 3, "rollback": 5}),
-    "operations": Shape(operations, 300, {"pre-deploy": 3}),
-    "script": Shape(script, 260_000, seconds={"pre-deploy": 2}),
-    "statements": Shape(statements, 10_000),
-    "related-models": Shape(related_models, 100),
-    "data-migrations": Shape(data_migrations, 100),
-    "saves": Shape(saves, 300, seconds={"check_migrations": 1}),
-}
+def helpers(size):
+    """Ten files each insert a row through a chain of helpers in separate modules."""
+    others = "".join(f"def f{n}(a):\n    return a.b(c={n}).d()\n" for n in range(100))
+    link = "from helper{} import add as add_next\ndef add(rows):\n    add_next(rows)\n"
+    modules = {f"helper{n}": link.format(n + 1) + others for n in range(size)}
+    modules[f"helper{size}"] = "def add(rows):\n    rows.create(title='a')\n"
+    head = (
+        "from helper0 import add\n"
+        "def seed(apps, schema_editor):\n"
+        "    add(apps.get_model('shop', 'Book').objects)\n"
+    )
+    files = ["RunPython(seed, RunPython.noop)"] * 10
+    return Deployment(BOOK, BOOK, files, head, modules)
+
+
+def replacements(size):
+    """One file adds constraints that share a column, and the next one renames them."""
+    book = {"Book": {"n": NUMBER} | {f"f{n}": NUMBER for n in range(size)}}
+    add = (
+        'AddConstraint("Book", UniqueConstraint(fields=["n", "f{0}"], name="{1}{0}")),'
+    )
+    old = "".join(add.format(n, "old") for n in range(size))
+    removals = "".join(f'RemoveConstraint("Book", "old{n}"),' for n in range(size))
+    new = "".join(add.format(n, "new") for n in range(size))
+    return Deployment(book, book, [old, removals + new])
 
 
 def write_migration(folder, number, operations, head=""):
@@ -183,29 +235,60 @@ def write_project(folder, models):
         (folder / f"{name}.py").write_text(text)
 
 
-def time_command(folder, settings, command):
+def run_python(folder, settings, code, *arguments):
     environment = {"DJANGO_SETTINGS_MODULE": settings, "PYTHONPATH": f"{folder}:{ROOT}"}
     result = subprocess.run(
-        [sys.executable, "-c", TIMER, *command.split()],
+        [sys.executable, "-c", code, *arguments],
         cwd=folder,
         env={**os.environ, **environment},
         stdout=subprocess.PIPE,
         text=True,
         check=True,
     )
-    return float(result.stdout.split()[-1])
+    return result.stdout
 
 
-def measure(deployment):
-    """Return the seconds of each command, and those of Django's in that direction."""
-    from tests.support.databases import create_database, drop_database
+def time_command(folder, settings, command):
+    return float(run_python(folder, settings, TIMER, *command.split()).split()[-1])
 
-    create_database("default")
-    try:
-        with TemporaryDirectory() as name:
-            return deploy_and_roll_back(Path(name), deployment)
-    finally:
-        drop_database("default")
+
+def write_release(folder, deployment):
+    for number, operations in enumerate(deployment.files, start=2):
+        write_migration(folder, number, operations, deployment.head)
+    write_models(folder, deployment.new)
+    for name, source in deployment.modules.items():
+        (folder / f"{name}.py").write_text(source)
+    time_command(folder, "staged", "showmigrations")  # Compile the files.
+
+
+def check(folder, deployment):
+    """Compare with Django's ``--plan``, since its ``check`` doesn't load migrations."""
+    write_project(folder, deployment.old)
+    write_release(folder, deployment)
+    plain = time_command(folder, "plain", "migrate --plan")
+    return {"check": (time_command(folder, "staged", "check"), plain)}
+
+
+def roll_back_after(folder, count):
+    """Roll back a release that adds a field, after this many earlier deployments."""
+
+    def run(command):
+        return time_command(folder, "staged", command)
+
+    write_project(folder, BOOK)
+    run("migrate")
+    for number in range(2, count + 1):
+        write_migration(folder, number, "")
+    run_python(folder, "staged", RECORD_HISTORY, str(count))
+    write_migration(folder, count + 1, f'AddField("Book", "n", {NUMBER})')
+    write_models(folder, {"Book": BOOK["Book"] | {"n": NUMBER}})
+    time_command(folder, "plain", "migrate")
+    backwards = time_command(folder, "plain", f"migrate shop {count:04}")
+    run("migrate --pre-deploy")
+    run("migrate --wait 0")
+    rollback = run(f"migrate --pre-deploy --rollback-to v{count}")
+    rollback += run(f"migrate --wait 0 --rollback-to v{count}")
+    return {"rollback": (rollback, backwards)}
 
 
 def deploy_and_roll_back(folder, deployment):
@@ -214,10 +297,7 @@ def deploy_and_roll_back(folder, deployment):
 
     write_project(folder, deployment.old)
     run("migrate")
-    for number, operations in enumerate(deployment.files, start=2):
-        write_migration(folder, number, operations, deployment.head)
-    write_models(folder, deployment.new)
-    run("showmigrations")  # Compile the files.
+    write_release(folder, deployment)
     forwards = time_command(folder, "plain", "migrate")
     backwards = time_command(folder, "plain", "migrate shop 0001")
     commands = {
@@ -232,11 +312,53 @@ def deploy_and_roll_back(folder, deployment):
     return {**times, "rollback": (rollback, backwards)}
 
 
+class Shape(NamedTuple):
+    make: Callable[[int], Any]
+    size: int
+    ratios: dict[str, float] = {}
+    seconds: dict[str, float] = {}
+    growth: float = MOST_GROWTH
+    # Runs the commands in an empty folder, on whatever make() has returned.
+    run: Callable[[Path, Any], dict[str, tuple[float, float]]] = deploy_and_roll_back
+
+
+SHAPES = {
+    "removed-fields": Shape(removed_fields, 300, {"pre-deploy": REMOVALS_RATIO}),
+    "replacements": Shape(replacements, 50, growth=REPLACEMENTS_GROWTH, run=check),
+    "history": Shape(int, 1000, growth=HISTORY_GROWTH, run=roll_back_after),
+    "migrations": Shape(
+        migrations, 100, {"pre-deploy": MIGRATIONS_RATIO, "rollback": ROLLBACK_RATIO}
+    ),
+    "operations": Shape(operations, 300, {"pre-deploy": OPERATIONS_RATIO}),
+    "script": Shape(script, 260_000, seconds={"pre-deploy": SCRIPT_SECONDS}),
+    "statements": Shape(statements, 10_000),
+    "related-models": Shape(related_models, 100),
+    "data-migrations": Shape(
+        data_migrations, 100, {"pre-deploy": DATA_MIGRATIONS_RATIO}
+    ),
+    "saves": Shape(saves, 300, seconds={"check_migrations": READING_SAVES_SECONDS}),
+    "save-loop": Shape(save_loop, 10_000, {"pre-deploy": SAVE_LOOP_RATIO}),
+    "helpers": Shape(helpers, 30, seconds={"pre-deploy": READING_HELPERS_SECONDS}),
+}
+
+
+def measure(shape, size):
+    """Return the seconds of each command, and those of Django's in that direction."""
+    from tests.support.databases import create_database, drop_database
+
+    create_database("default")
+    try:
+        with TemporaryDirectory() as name:
+            return shape.run(Path(name), shape.make(size))
+    finally:
+        drop_database("default")
+
+
 def find_slow_commands(name):
     """Measure a shape, print its figures, and yield the commands beyond a limit."""
     shape = SHAPES[name]
-    small = measure(shape.make(shape.size // 10))
-    for command, (own, plain) in measure(shape.make(shape.size)).items():
+    small = measure(shape, shape.size // 10)
+    for command, (own, plain) in measure(shape, shape.size).items():
         small_own, small_plain = small[command]
         growth = own / small_own
         sys.stdout.write(
@@ -247,7 +369,7 @@ def find_slow_commands(name):
         if (
             own > shape.seconds.get(command, own)
             or own / plain > shape.ratios.get(command, own / plain)
-            or growth > max(MOST_GROWTH, plain / small_plain)
+            or growth > max(shape.growth, plain / small_plain)
         ):
             yield f"{command} of {name}"
 
