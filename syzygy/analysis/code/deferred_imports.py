@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
 from inspect import CO_NEWLOCALS
@@ -148,8 +148,8 @@ def _get_namespace(module: str) -> Namespace:
     if spec.origin and spec.origin.endswith(".py"):
         # Importing the module will report any problems with its source.
         with suppress(SyntaxError), warnings.catch_warnings(action="ignore"):
-            tree = ast.parse(read_file(spec.origin, spec.loader))
-            namespace |= _outline(tree, spec.origin, namespace)
+            source = read_file(spec.origin, spec.loader)
+            namespace |= _outline(source, spec.origin, namespace)
     return namespace
 
 
@@ -165,9 +165,28 @@ def _find_spec(module: str) -> ModuleSpec | None:
     return PathFinder.find_spec(name, list(folders)) if folders else None
 
 
-def _outline(tree: ast.Module, filename: str, namespace: Namespace) -> Namespace:
+# Cached because many migrations may import the same module. The source text is the key,
+# so entries can't go stale.
+@lru_cache(maxsize=256)
+def _compile(
+    source: bytes, filename: str
+) -> tuple[ast.Module, list[ast.stmt], CodeType]:
+    """Return a module's syntax tree, its import statements, and its code."""
+    tree = ast.parse(source)
+    imports: list[ast.stmt] = [
+        node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)
+    ]
+    for node in tree.body:
+        if isinstance(node, ast.FunctionDef | ast.ClassDef):
+            # Python would nest a generic definition in its type parameters' scope.
+            node.type_params = []
+    return tree, imports, compile(tree, filename, "exec")
+
+
+def _outline(source: bytes, filename: str, namespace: Namespace) -> Namespace:
     """Return what a module defines, as far as that's known without executing it."""
-    imports = list(_read_imports(ast.walk(tree), namespace))
+    tree, statements, code = _compile(source, filename)
+    imports = list(_read_imports(statements, namespace))
     values: Namespace = {name: _Import(path) for name, path in imports}
     values[_STAR] = [path.removesuffix(".*") for name, path in imports if name == _STAR]
     for node in tree.body:
@@ -176,10 +195,7 @@ def _outline(tree: ast.Module, filename: str, namespace: Namespace) -> Namespace
                 ast.Name(name), _, ast.expr() as value
             ):
                 values[name] = _stand_in(value, namespace)
-            case ast.FunctionDef() | ast.ClassDef():
-                # Python would nest a generic definition in its type parameters' scope.
-                node.type_params = []
-    values |= _define(compile(tree, filename, "exec"), namespace)
+    values |= _define(code, namespace)
     for node in tree.body:
         if isinstance(node, ast.ClassDef):  # The class leads to its bases' methods too.
             bases = [_stand_in(base, namespace) for base in node.bases]
