@@ -29,7 +29,8 @@ _WRITES = {
         rf"(?!CAST\b|\(?{NAME}\)? ?(::[\w ()\[\],]+)?$)"
     ),
     Write.DELETE: r"^(DELETE|TRUNCATE)\b|^(MERGE|WITH)\b.*\bDELETE\b",
-    Write.UNKNOWN: r"^(CALL|DO|EXECUTE|PERFORM)\b",
+    # parse() leaves a DO block whole if it's in another language than PL/pgSQL.
+    Write.UNKNOWN: r"^(CALL|EXECUTE|PERFORM)\b|^DO\b.*\bLANGUAGE\b",
 }
 # The functions and keywords that can precede a parenthesis in a SELECT without writing.
 _HARMLESS_IN_SELECT = re.compile(
@@ -37,7 +38,7 @@ _HARMLESS_IN_SELECT = re.compile(
     r"|select|then|union|using|values|when|where"
     r"|avg|cast|coalesce|concat|count|format|greatest|least|length|lower|max|min|now"
     r"|nullif|sum|upper|current_\w+|database|(sqlite_)?version|to_reg\w+|pg_\w+"
-    r"|set_config|(curr|next|set)val"
+    r"|do|sleep|set_config|(curr|next|set)val"
 )
 
 # SQL statements that can copy values from one column or table to another.
@@ -72,7 +73,7 @@ def find_writes(statements: Sequence[ParsedStatement]) -> set[Write]:
 
 def calls_function(statement: ParsedStatement) -> bool:
     """Return whether a statement is a SELECT of a function that may write rows."""
-    if not statement.search(r"^SELECT\b"):
+    if not statement.search(r"^(DO|SELECT)\b"):  # MySQL's DO is a SELECT without rows.
         return False
     names = re.findall(rf"(?<!AS )(?<!::)(?<![\w$?])({NAME}) ?\(", statement.masked)
     return not all(_HARMLESS_IN_SELECT.fullmatch(name.lower()) for name in names)

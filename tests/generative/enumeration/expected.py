@@ -98,6 +98,16 @@ RESTORED_NAME = (
 )
 
 INTENDED = [
+    Expected(
+        reason="A plain migrate refuses a conversion that can't be converted back.",
+        page="converting.rst",
+        sentence=(
+            "If you stop the old release and skip ``--pre-deploy``, ``migrate`` runs "
+            "the check before it converts any rows."
+        ),
+        kinds={Kind.STOPS},
+        details=r"(?s).*error\[lossy-conversion\].*",
+    ),
     *(
         Expected(
             reason="The old release's row gets the default of a new field's last form.",
