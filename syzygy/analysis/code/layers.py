@@ -34,27 +34,31 @@ _METHOD_TYPES = (FunctionType, cached_property, classmethod, property, staticmet
 class Layer(CodeReader):
     """The ``text`` of some code and of every helper that it reaches.
 
-    The top-level package that holds the app's migrations is treated as project code,
-    even if it's installed in site-packages.
+    Given the layer of the same code's ``calls``, it also reads the objects that the
+    code uses. The top-level package that holds the app's migrations is treated as
+    project code, even if it's installed in site-packages.
     """
 
     def __init__(
-        self, roots: Sequence[object], app_label: str, *, reads_objects: bool
+        self, roots: Sequence[object], app_label: str, calls: Layer | None = None
     ) -> None:
-        super().__init__(CodeText(), reads_objects=reads_objects)
+        super().__init__(CodeText(), reads_objects=calls is not None)
         self._app_label = app_label
         module, _ = MigrationLoader.migrations_module(app_label)
         self._package, _, _ = str(module).partition(".")
+        self._imports = ImportFollower(self, self._package)
         self.read(roots)
-        if not reads_objects:  # An operation or its code may be an object with methods.
+        if calls is None:  # An operation or its code may be an object with methods.
             self._read_all(lambda: find_methods(roots, self.text.names))
         # What's read from here on may be incomplete, since a module that hasn't been
         # executed only shows part of what it does. So it doesn't make code readable.
         self._complete = dict(self._seen)
-        # An imported object has many methods that the code doesn't call.
-        self.reads_objects = False
-        self._imports = ImportFollower(self, self._package)
-        if self.text.functions:
+        if calls is not None:
+            # Only add the helpers that the code calls. An object's other methods could
+            # lead to most of the project.
+            self.reads_objects = False
+            self.read(list(calls.values))
+        elif self.text.functions:
             self._read_all(self._find_helpers)
 
     def _read_all(self, find: Callable[[], Iterable[object]]) -> None:

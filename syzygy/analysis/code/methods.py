@@ -70,7 +70,7 @@ def _find_attributes(function: FunctionType) -> set[str]:
 
 def _get_methods(classes: Iterable[type], names: Set[str]) -> Iterator[FunctionType]:
     for cls in classes:
-        for name in sorted(names & vars(cls).keys()):
+        for name in sorted(vars(cls).keys() & names):
             method = vars(cls)[name]
             if type(method) in {FunctionType, classmethod, staticmethod}:
                 # A manager wraps the methods that it gets from a queryset.

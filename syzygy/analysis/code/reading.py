@@ -77,12 +77,12 @@ class Reading:
     @cached_property
     def calls(self) -> Layer:
         """What the code calls."""
-        return Layer(self._roots, self._app_label, reads_objects=False)
+        return Layer(self._roots, self._app_label)
 
     @cached_property
     def objects(self) -> Layer:
         """What the code calls, plus everything in the objects that it uses."""
-        return Layer(self._roots, self._app_label, reads_objects=True)
+        return Layer(self._roots, self._app_label, self.calls)
 
     @cached_property
     def text(self) -> CodeText:
