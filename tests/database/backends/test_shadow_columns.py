@@ -731,7 +731,7 @@ def test_no_shadow_column_if_the_migration_changes_the_column_first(
     books.deploy(options=options, n=IntegerField(), row=IntegerField())
     books.insert(title="a", n=1, row=1)
     # This index must survive. Only "syzygy_ahead_" marks a prebuilt object.
-    books.execute_in_both('CREATE INDEX syzygy_fan ON shop_book (n) WHERE "row" > 0')
+    books.execute_in_both("CREATE INDEX syzygy_fan ON shop_book (n, title)")
     books.count_as_large()
     books.add(*operations, stage=Stage.POST_DEPLOY)
 
@@ -824,7 +824,7 @@ def test_other_operations_in_the_migration_allow_a_shadow_column(
     books.deploy(options=options, n=IntegerField(), row=IntegerField())
     books.insert(title="a", n=1, row=1)
     # This index must survive. Only "syzygy_ahead_" marks a prebuilt object.
-    books.execute_in_both('CREATE INDEX syzygy_fan ON shop_book (n) WHERE "row" > 0')
+    books.execute_in_both("CREATE INDEX syzygy_fan ON shop_book (n, title)")
     books.count_as_large()
     books.add(*operations, stage=Stage.POST_DEPLOY)
 

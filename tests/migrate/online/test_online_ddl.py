@@ -900,7 +900,8 @@ def test_new_field_can_take_the_old_name_of_a_renamed_one(
     deploy_large_order_table(books)
     set_third_party(monkeypatch, lambda app_label: True)
     again = migrations.AddField("Order", "number", IntegerField(null=True))
-    books.add(migrations.RenameField("Order", "number", "amount"), again, name="again")
+    rename = migrations.RenameField("Order", "number", "amount")
+    books.add(rename, again, name="again", ignore="replace-field")
 
     migrate("--pre-deploy")
     migrate()
