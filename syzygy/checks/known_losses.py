@@ -17,7 +17,6 @@ from syzygy.checks.base.ignore_comments import add_locations, format_ignoring
 from syzygy.checks.base.inputs import CheckedDeployment
 from syzygy.checks.runner import run_checks, run_deployment_checks
 from syzygy.database.journal.records import DeploymentRecord, Status
-from syzygy.database.journal.tables import Journal
 from syzygy.diagnostics import Paragraph, Prose
 from syzygy.stages.classifier import judge_deployments
 from syzygy.stages.schedule import make_schedule
@@ -42,9 +41,7 @@ def find_known_losses(
     those whose ``--pre-deploy`` has succeeded, since their release may be live by now.
     """
     pending = {judged.key for judged in deployment.schedule.judged}
-    records = []
-    if pending and deployment.has_database:
-        records = Journal(deployment.connection).get_open()
+    records = deployment.open_records if pending else []
     pending -= _find_begun(records, Status.EXPANDED)
     if not pending:
         return []
