@@ -4,7 +4,7 @@
 
 Each shape of deployment is run at its full size and at a tenth of it. The figures are
 the CPU seconds of a command without its imports, beside Django's own ``migrate`` in
-the same direction. A rollback is both of its commands. This takes about five minutes.
+the same direction. A rollback is both of its commands. This takes about ten minutes.
 """
 
 import argparse
