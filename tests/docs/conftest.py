@@ -4,9 +4,10 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.example_shop import Shop
+from tests.support.example_shop import Shop, succeed
 from tests.support.plugin import require_program
 from tests.support.processes import ForkServer
+from tests.support.shop_releases import Releases
 
 
 @pytest.fixture(scope="session")
@@ -32,3 +33,14 @@ def deployed_shop(
             ["git", *git.split()], cwd=shop.folder, check=True, capture_output=True
         )
     return shop.folder
+
+
+@pytest.fixture
+def releases(tmp_path: Path, processes: ForkServer) -> Releases:
+    """Two identical releases of the deployed shop, with its sample rows loaded."""
+    old = Shop(ROOT / "docs" / "examples" / "shop", tmp_path / "old", processes)
+    name = str(tmp_path / "shop.db")
+    old.write("config/settings.py", f"DATABASES['default']['NAME'] = {name!r}")
+    succeed(old, "migrate")
+    succeed(old, "loaddata orders")
+    return Releases(old, Shop(old.folder, tmp_path / "new", processes))

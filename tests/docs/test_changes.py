@@ -30,6 +30,7 @@ from tests.support.example_shop import (
 )
 from tests.support.processes import ForkServer
 from tests.support.recipes import read_release
+from tests.support.shop_releases import Releases, evaluate
 
 pytestmark = [
     pytest.mark.slow,
@@ -48,38 +49,6 @@ def read_page(start: str, end: str = "") -> str:
     position = PAGE.index(start)
     text, _ = re.split(re.escape(end) or END_OF_RECIPE, PAGE[position:], maxsplit=1)
     return f"{text}\n"
-
-
-def evaluate(release: Shop, expression: str) -> str:
-    """Return the value of an expression that uses the models of a release."""
-    output = succeed(release, f'shell --command "print({expression})"')
-    return output.splitlines()[-1]
-
-
-@dataclass
-class Releases:
-    """Two checkouts of the example shop that share a database."""
-
-    old: Shop
-    new: Shop
-
-    def follow_and_pre_deploy(self, recipe: str) -> None:
-        """Follow a recipe in the new release and run ``migrate --pre-deploy``."""
-        follow_story(self.new, recipe)
-        succeed(self.new, "check")
-        assert "no errors" in succeed(self.new, "check_migrations")
-        succeed(self.new, "migrate --pre-deploy")
-
-
-@pytest.fixture
-def releases(tmp_path: Path, processes: ForkServer) -> Releases:
-    """Two identical releases of the deployed shop, with its sample rows loaded."""
-    old = Shop(ROOT / "docs" / "examples" / "shop", tmp_path / "old", processes)
-    name = str(tmp_path / "shop.db")
-    old.write("config/settings.py", f"DATABASES['default']['NAME'] = {name!r}")
-    succeed(old, "migrate")
-    succeed(old, "loaddata orders")
-    return Releases(old, Shop(old.folder, tmp_path / "new", processes))
 
 
 def test_old_release_deletes_a_row_that_a_new_model_refers_to(
