@@ -160,8 +160,11 @@ def test_generated_text_is_up_to_date() -> None:
     assert result.returncode == 0, result.stderr
 
 
-def test_readme_begins_with_the_commands_and_a_diagnostic() -> None:
+def test_readme_begins_with_the_commands_and_a_deployment_that_succeeds() -> None:
     lines = (ROOT / "README.rst").read_text().splitlines()
     for command in ("manage.py migrate  ", "pip install", "demo/run.py", "bin/pytest"):
         assert command in "".join(lines[:45])
-    assert "error[" in "".join(lines[:60])
+    assert "... OK" in "".join(lines[:60])
+    assert "error[" not in "".join(lines[:60])
+    assert "error[" in "".join(lines[60:])
+    assert len(lines) < 200

@@ -56,6 +56,14 @@ def find_examples(section: str, language: str) -> list[str]:
     return [code for found, _, code in blocks if found == language]
 
 
+def add_stage_settings(shop: Shop) -> None:
+    """Copy both of the settings that the section "Stages" gives."""
+    fallback, override = re.findall(r"``(MIGRATION_\w+ = .+?)``", SECTIONS["Stages"])
+    shop.write(
+        "config/settings.py", f"from syzygy import Stage\n{fallback}\n{override}"
+    )
+
+
 def replace_phone_with_language(shop: Shop) -> None:
     """Write the new release's model and migrations, without deploying them."""
     model = dedent("""
@@ -123,8 +131,9 @@ def test_every_example_has_a_test() -> None:
     assert examples == {
         "Syzygy": ["sh"],
         # test_demo.py runs the demo, and .ci/run runs the tests' command.
-        "Getting started": ["sh", "sh", "diff", "console"],
-        "Stages": ["python", "python"],
+        "Getting started": ["sh", "sh", "console"],
+        "Stages": ["python"],
+        "Checks": ["console"],
         "Multiple clusters": ["sh", "python"],
         "Rolling back": ["sh"],
     }
@@ -163,11 +172,24 @@ def test_plan_shows_sql_and_locks(shop: Shop) -> None:
     assert get_customer_columns(shop) == OLD_COLUMNS
 
 
-def test_renamed_field_is_refused(shop: Shop) -> None:
+def test_deployment_prints_what_the_readme_shows(shop: Shop) -> None:
     section = SECTIONS["Getting started"]
-    example = section[section.index(".. code-block:: diff") :]
+    replace_phone_with_language(shop)
 
-    follow_story(shop, example, FLAGS)
+    follow_story(shop, section[section.index(".. code-block:: console") :])
+
+    assert get_customer_columns(shop) == NEW_COLUMNS
+
+
+def test_renamed_field_is_refused(shop: Shop) -> None:
+    model = dedent("""
+        class Product(models.Model):
+            title = models.CharField(max_length=100)
+            price = models.IntegerField()
+    """)
+    shop.write("shop/models.py", model)
+
+    follow_story(shop, SECTIONS["Checks"], FLAGS)
 
     assert list(shop.folder.glob("shop/migrations/0002*")) == []
 
@@ -188,7 +210,7 @@ def test_declared_stage_postpones_the_data_migration(shop: Shop) -> None:
     replace_phone_with_language(shop)
     succeed(shop, "migrate")
     query(shop, "UPDATE shop_product SET price = -1")
-    migration, _ = find_examples("Stages", "python")
+    [migration] = find_examples("Stages", "python")
     shop.write("shop/migrations/0004_fix_prices.py", migration)
 
     succeed(shop, "migrate --pre-deploy")
@@ -237,8 +259,7 @@ def install_blog(shop: Shop, name: str, operation: str) -> None:
 def test_settings_reject_an_unsafe_third_party_migration(shop: Shop) -> None:
     install_blog(shop, "0002_rename", 'RenameField("post", "summary", "teaser")')
     succeed(shop, "migrate --pre-deploy --plan")  # It's accepted by default.
-    _, settings = find_examples("Stages", "python")
-    shop.write("config/settings.py", settings)
+    add_stage_settings(shop)
 
     output, status = shop.run("python manage.py migrate --pre-deploy")
 
@@ -250,8 +271,7 @@ def test_settings_postpone_a_third_party_migration(shop: Shop) -> None:
     operation = "RunSQL(\"UPDATE blog_post SET summary = 'Filled'\", '')"
     install_blog(shop, "0042_fill_summaries", operation)
     query(shop, "INSERT INTO blog_post (summary) VALUES ('')")
-    _, settings = find_examples("Stages", "python")
-    shop.write("config/settings.py", settings)
+    add_stage_settings(shop)
 
     succeed(shop, "migrate --pre-deploy")
     assert query(shop, "SELECT summary FROM blog_post") == {""}
