@@ -3,8 +3,8 @@ r"""A name has a control character, such as a newline, so the journal can't stor
 The journal records each temporary change under the name of its table, column, or
 constraint. It rejects control characters, which could forge lines in a message.
 
-Choose another name. If this one is already deployed, stop the running release and use a
-plain ``migrate``, preferably to rename it.
+You can't ignore this error, so choose another name. If this one is already deployed,
+stop the running release and use a plain ``migrate``, preferably to rename it.
 
 Bad::
 
