@@ -278,14 +278,14 @@ INTENDED = [
     ),
     Expected(
         reason="Django's makemigrations writes a new permission to a postponed file.",
-        page="stages.rst",
+        page="rare-cases.rst",
         sentence="These run with the rest of their migration",
         kinds={Kind.NOT_PROVIDED},
         cases="beside/django/add_(permission|proxy)",
     ),
     Expected(
         reason="An extension or a collation is in the same file as a removal.",
-        page="stages.rst",
+        page="rare-cases.rst",
         sentence=(
             "A PostgreSQL extension or collation is postponed if it shares a file with "
             "a post-deploy operation."
