@@ -8,6 +8,7 @@ command comes from a pipeline that's out of date. Each ``refuse_*()`` function r
 
 import shlex
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 
 from django.db.migrations import Migration
 
@@ -17,6 +18,7 @@ from syzygy.database.backends import get_backend
 from syzygy.database.journal.deployments import find_foreign_records, get_record_times
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.records import Status
+from syzygy.database.journal.releases import read_shared_releases
 from syzygy.database.journal.tables import Journal
 from syzygy.diagnostics import Diagnostic, Level, Paragraph, make_error
 from syzygy.migrate.planning.selection import Rollback
@@ -146,12 +148,18 @@ def _is_renamed_row(loader: Loader, rollback: Rollback, key: MigrationKey) -> bo
         # tenant doesn't touch. So a tenant's rows can be older than their release.
         return False
     applied = get_record_times(loader).get(key)
-    # A retry resets a deployment's start time, but not when its release was recorded.
     times = [record.began for record in rollback.deployments]
-    releases = [release for release in rollback.releases if key in release.migrations]
-    times += [release.first_seen for release in releases]
+    if applied is None or not _precedes(applied, times):
+        return False
+    # A retry resets a deployment's start time, but not when its release was recorded.
+    releases = read_shared_releases(loader.journal)
+    times += [release.first_seen for release in releases if key in release.migrations]
+    return bool(times) and _precedes(applied, times)
+
+
+def _precedes(time: datetime, others: list[datetime]) -> bool:
     # Compare whole seconds, which is all that older MySQL tables store.
-    return bool(applied and times and applied < min(times).replace(microsecond=0))
+    return all(time < other.replace(microsecond=0) for other in others)
 
 
 def refuse_stale_command(
@@ -244,7 +252,7 @@ def diagnose_target(
 
 
 def diagnose_stops(
-    rollback: Rollback, stops: Sequence[Migration], alias: str
+    rollback: Rollback, stops: Sequence[Migration], journal: Journal
 ) -> Iterator[Diagnostic]:
     """Yield a note that names an intermediate release to roll back to first.
 
@@ -255,10 +263,11 @@ def diagnose_stops(
     last_stop = get_key(stops[-1])
     fingerprints = [
         release.fingerprint
-        for release in rollback.releases
+        for release in read_shared_releases(journal)
         if rollback.kept < release.migrations and last_stop not in release.migrations
     ]
     if fingerprints:
+        alias = journal.connection.alias
         yield Diagnostic(
             Level.NOTE,
             f"The last release without {stops[-1]} is {fingerprints[-1]}.",

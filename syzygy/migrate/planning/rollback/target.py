@@ -34,7 +34,7 @@ from syzygy.database.journal.releases import (
     find_applied,
     get_fingerprint,
     get_migrations,
-    read_releases,
+    read_shared_releases,
     using_shared_journal,
 )
 from syzygy.database.journal.tables import Journal
@@ -53,11 +53,12 @@ def find_rollback(loader: Loader, name: str) -> Rollback:
 
     Raise ``CommandError``, listing the recorded releases, if the name can't be used.
     """
-    read = partial(_read_shared_journal, loader.journal)
-    releases, shared_history = memo.recall("releases", read)
-    migrations = _find_migrations(loader, releases, name)
+    read = partial(_read_shared_history, loader.journal)
+    shared_history = memo.recall("deployments", read)
+    named = read_shared_releases(loader.journal, name)
+    migrations = _find_migrations(loader, named, name)
     kept = _add_squashes(loader, migrations)
-    records = [record for release in releases for record in release.find_records(name)]
+    records = [record for release in named for record in release.find_records(name)]
     positions = [record.position for record in records if record.position]
     history = loader.journal.get_since(0)
     runs = {key: run for record in history for key, run in record.migrations.items()}
@@ -71,7 +72,6 @@ def find_rollback(loader: Loader, name: str) -> Rollback:
         name=name,
         fingerprint=get_fingerprint(migrations),
         records=records,
-        releases=releases,
         kept=kept,
         deployed=_add_squashes(loader, add_replaced(loader, deployed)),
         settled=_find_settled(loader, shared_history, positions),
@@ -101,15 +101,13 @@ def _was_dropped_by_hand(loader: Loader, key: MigrationKey) -> bool:
     )
 
 
-def _read_shared_journal(
-    journal: Journal,
-) -> tuple[list[Release], list[DeploymentRecord]]:
+def _read_shared_history(journal: Journal) -> list[DeploymentRecord]:
     with using_shared_journal(journal) as shared_journal:
-        return read_releases(shared_journal), shared_journal.get_since(0)
+        return shared_journal.get_since(0)
 
 
 def _find_migrations(
-    loader: Loader, releases: list[Release], name: str
+    loader: Loader, named: list[Release], name: str
 ) -> set[MigrationKey]:
     """Return the migrations of the release with this name, or raise an error."""
     # A fingerprint is a hash of migration names. If it matches the running code or the
@@ -128,11 +126,11 @@ def _find_migrations(
             f'"{name}" is this code\'s own label. Run the command from the newer '
             "release's code, and name the release to go back to."
         )
-    elif named := [release for release in releases if release.find_records(name)]:
+    elif named:
         return {key for release in named for key in release.migrations}
     else:
         problem = f'No release called "{name}" has run "migrate" on this database.'
-    raise _make_name_error(loader, releases, problem)
+    raise _make_name_error(loader, problem)
 
 
 def _add_squashes(loader: Loader, keys: set[MigrationKey]) -> set[MigrationKey]:
@@ -230,14 +228,12 @@ def _ends(loader: Loader, record: DeploymentRecord, kept: set[MigrationKey]) -> 
 # Listing the recorded releases in an error message.
 
 
-def _make_name_error(
-    loader: Loader, releases: list[Release], problem: str
-) -> CommandError:
+def _make_name_error(loader: Loader, problem: str) -> CommandError:
     listing = Paragraph(
         "No releases are on record in this database yet, but you can roll back each "
         'app with "migrate APP NAME".'
     )
-    if releases:
+    if releases := read_shared_releases(loader.journal):
         listing = Paragraph(
             'These releases have run "migrate" on this database, newest first. Some '
             "may never have gone live.",
