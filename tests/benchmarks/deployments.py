@@ -33,6 +33,7 @@ SAVE_LOOP_RATIO = 1.6
 SCRIPT_SECONDS = 4
 READING_SAVES_SECONDS = 1
 READING_HELPERS_SECONDS = 2
+UPSERTS_SECONDS = 2
 # The most that a command may take, as a multiple of its time for a tenth of the size.
 MOST_GROWTH = 12
 REPLACEMENTS_GROWTH = 12
@@ -202,6 +203,23 @@ def replacements(size):
     return Deployment(book, book, [old, removals + new])
 
 
+def upserts(size):
+    """A file makes ten fields unique, and every tenth module upserts other rows."""
+    unique = "IntegerField(default=0, unique=True)"
+    old = {"Book": {f"f{n}": NUMBER for n in range(10)}}
+    new = {"Book": dict.fromkeys(old["Book"], unique)}
+    changes = "".join(
+        f'AlterField("Book", "{name}", {unique}),' for name in old["Book"]
+    )
+    modules = {}
+    for number in range(size):
+        source = f"def get_{number}(key):\n    return Book.objects.get(pk=key)\n" * 50
+        if number % 10 == 0:
+            source += "Note.objects.bulk_create([], ignore_conflicts=True)\n"
+        modules[f"module{number}"] = source
+    return Deployment(old, new, [changes], modules=modules)
+
+
 def write_migration(folder, number, operations, head=""):
     dependencies = [("shop", f"{number - 1:04}")] if number > 1 else []
     text = FILE.format(head=head, dependencies=dependencies, operations=operations)
@@ -338,6 +356,7 @@ SHAPES = {
     ),
     "saves": Shape(saves, 300, seconds={"check_migrations": READING_SAVES_SECONDS}),
     "save-loop": Shape(save_loop, 10_000, {"pre-deploy": SAVE_LOOP_RATIO}),
+    "upserts": Shape(upserts, 2000, seconds={"pre-deploy": UPSERTS_SECONDS}),
     "helpers": Shape(helpers, 30, seconds={"pre-deploy": READING_HELPERS_SECONDS}),
 }
 

@@ -104,16 +104,23 @@ def _has_sql_upsert(text: str, names: Collection[str], table: str) -> bool:
 
 
 def _has_orm_upsert(content: bytes, names: Collection[str]) -> bool:
+    aliases, upserts = _parse(content)
+    names = {*names, *(item.asname or "" for item in aliases if item.name in names)}
+    return any(_may_write(call, names) for call in upserts)
+
+
+@cache
+def _parse(content: bytes) -> tuple[list[ast.alias], list[ast.Call]]:
+    """Return the names that a file imports, and its calls that upsert."""
     try:
         # Given bytes, the parser honors a byte order mark and a coding line.
         with warnings.catch_warnings(action="ignore"):
             nodes = list(ast.walk(ast.parse(content)))
     except SyntaxError, ValueError:
-        return False  # No release can import the file.
+        return [], []  # No release can import the file.
     aliases = [node for node in nodes if isinstance(node, ast.alias)]
-    names = {*names, *(item.asname or "" for item in aliases if item.name in names)}
     calls = [node for node in nodes if isinstance(node, ast.Call)]
-    return any(_is_upsert(call) and _may_write(call, names) for call in calls)
+    return aliases, list(filter(_is_upsert, calls))
 
 
 def _is_upsert(call: ast.Call) -> bool:
