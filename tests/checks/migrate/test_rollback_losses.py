@@ -263,7 +263,7 @@ class TestCascade:
 
         output = run("migrate", "--pre-deploy", "--rollback-to", old, status=1)
 
-        assert "This reverse's deletions would cascade to shop_book." in output
+        assert "This reverse's deletions may cascade to shop_book." in output
         instead, accept = find_offered(output)
         assert instead == f"migrate --rollback-to {old}"
         assert accept == (

@@ -17,7 +17,7 @@ from tests.support.schema import schema
 from tests.support.sql import column, execute, query
 
 ADVICE_TO_TAKE_BACK_THE_REMOVAL = (
-    "To take back a removal that no deployed database has applied"
+    "To cancel a removal that no deployed database has applied"
 )
 
 
