@@ -1,4 +1,4 @@
-"""The steps under "What you have to do" in ``CHANGELOG.rst`` work as written.
+"""The steps under 3.0.0's "What you have to do" in ``CHANGELOG.rst`` work as written.
 
 Each test meets a break, follows the step, and looks at the result. The steps that
 aren't here are followed by the tests of the check or command that they're about.
