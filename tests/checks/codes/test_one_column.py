@@ -230,6 +230,40 @@ def test_accepted_db_default_gives_the_new_release_the_old_value(books: Books) -
     assert column("stock") == [0]
 
 
+def test_comment_on_the_last_postponed_db_default_is_enough(books: Books) -> None:
+    books.deploy(stock=IntegerField(db_default=0))
+    books.add(
+        migrations.AlterField("Book", "stock", IntegerField(db_default=1, default=1))
+    )
+    last = migrations.AlterField("Book", "stock", IntegerField(db_default=2))
+    books.add(last)
+    assert "shop.0003_step" in refusal()
+
+    books.correct(last, ignore="one-column")
+    run("check_migrations")
+    roll_out()
+
+    books.assert_same_as_django()
+
+
+def test_comment_on_the_first_early_db_default_is_enough(books: Books) -> None:
+    books.deploy(stock=IntegerField(db_default=0))
+    books.add(
+        migrations.AlterField("Book", "stock", IntegerField(db_default=1, default=1)),
+        stage=Stage.PRE_DEPLOY,
+        ignore="one-column",
+    )
+    books.add(
+        migrations.AlterField("Book", "stock", IntegerField(db_default=2, default=2)),
+        stage=Stage.PRE_DEPLOY,
+    )
+
+    run("check_migrations")
+    roll_out()
+
+    books.assert_same_as_django()
+
+
 def test_plain_migrate_changes_a_db_default(books: Books) -> None:
     books.deploy(stock=IntegerField(db_default=0))
     books.add(migrations.AlterField("Book", "stock", IntegerField(db_default=1)))
