@@ -11,10 +11,8 @@ track that by default. Without it, every open transaction on the server is a can
 
 import time
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from syzygy.analysis.sql import text
-from syzygy.database.backends import errors
 from syzygy.database.backends.base import Backend, Blocker
 from syzygy.database.backends.mysql import online, server
 from syzygy.utils.redaction import describe_query
@@ -166,7 +164,7 @@ def _find_tables(backend: Backend, ddl: str) -> list[str]:
 
 
 def _read_locks(backend: Backend, tables: list[str]) -> set[_Activity]:
-    rows = _query_if_permitted(backend, _FIND_HOLDERS, tables) if tables else []
+    rows = backend.query_if_permitted(_FIND_HOLDERS, tables) if tables else []
     if not rows:
         return set()
     transactions = {txn.process: txn for txn in _read_transactions(backend)}
@@ -184,19 +182,11 @@ def _read_locks(backend: Backend, tables: list[str]) -> set[_Activity]:
 
 
 def _read_transactions(backend: Backend) -> list[_Activity]:
-    return [_Activity(*row) for row in _query_if_permitted(backend, _FIND_TRANSACTIONS)]
+    return [_Activity(*row) for row in backend.query_if_permitted(_FIND_TRANSACTIONS)]
 
 
 def _is_in_use(backend: Backend, tables: list[str]) -> bool:
-    return bool(_query_if_permitted(backend, _FIND_TABLES_IN_USE, tables))
-
-
-def _query_if_permitted(backend: Backend, sql: str, *params: object) -> list[Any]:
-    try:
-        with backend.optional():
-            return backend.query_rows(sql, *params)
-    except errors.Declined:
-        return []
+    return bool(backend.query_if_permitted(_FIND_TABLES_IN_USE, tables))
 
 
 def _describe_holder(locks: set[_Activity]) -> str:

@@ -124,7 +124,8 @@ class MySQLStatistics(Statistics):
                 f"which truncates the queries for {', '.join(cut_off)}.",
                 [Remedy(instruction=instruction)],
             )
-        if self._is_full():
+        # If this user may not read the table, advise_on_missing() reports that.
+        if self.backend.query_if_permitted(_FIND_ANY_OVERFLOW):
             advice = "Start the server with a larger performance_schema_digests_size."
             yield StatisticsGap(
                 "The Performance Schema's digest table is full.",
@@ -142,13 +143,6 @@ class MySQLStatistics(Statistics):
             int(variables["max_digest_length"]),
             int(variables["performance_schema_max_digest_length"]),
         )
-
-    def _is_full(self) -> bool:
-        try:
-            with self.backend.optional():
-                return bool(self.backend.query_rows(_FIND_ANY_OVERFLOW))
-        except errors.Declined:
-            return False  # advise_on_missing() reports the missing privilege.
 
 
 def _get_query(model: type[Model]) -> str:

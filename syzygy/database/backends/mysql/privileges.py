@@ -6,7 +6,6 @@ Unlike information_schema, SHOW GRANTS includes privileges that come from active
 import re
 from collections.abc import Sequence
 
-from syzygy.database.backends import errors
 from syzygy.database.backends.base import Backend, Remedy
 
 _NAME = r"""\*|`(?:[^`]|``)+`|"(?:[^"]|"")+"|\w+"""
@@ -97,12 +96,9 @@ def _get_database_pattern(backend: Backend, database: str) -> str:
 
 def _read_grants(backend: Backend) -> list[re.Match[str]]:
     """Return the grants on databases and tables, or [] if they can't be read."""
-    try:
-        with backend.optional():
-            lines = backend.query_values("SHOW GRANTS")
-    except errors.Declined:  # The server runs with --skip-grant-tables.
-        return []
-    matches = [_GRANT.match(line) for line in lines]
+    # This fails if the server runs with --skip-grant-tables.
+    rows = backend.query_if_permitted("SHOW GRANTS")
+    matches = [_GRANT.match(line) for (line,) in rows]
     return [match for match in matches if match]
 
 

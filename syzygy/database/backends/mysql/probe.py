@@ -147,11 +147,9 @@ class Prober:
         """
         if not rebuilds.is_affected(self.backend.connection):
             return math.inf
-        try:
-            with self.backend.optional():
-                used: int | None = self.backend.query_value(_READ_ROW_VERSIONS, table)
-        except errors.Declined:  # It needs the PROCESS privilege, and MySQL 8.0.29.
-            used = None
+        # It needs the PROCESS privilege, and MySQL 8.0.29.
+        rows = self.backend.query_if_permitted(_READ_ROW_VERSIONS, table)
+        used: int | None = rows[0][0] if rows else None
         return self._get_instant_limit() - (used or 0)
 
     def _try_once(self, definition: str, statement: Statement) -> Result:
