@@ -129,33 +129,30 @@ class PostgreSQLTriggers(Triggers):
         return [*unreadable, *self._find_matching(readable, pattern)]
 
     def find_missing_privilege(self, table: str) -> str | None:
-        table = self.quote(table)
-        schema = find_history_schema(self.backend)
-        [answers] = self.backend.query_rows(_FIND_TRIGGER_PRIVILEGES, table, schema)
-        needed = [
-            f"the TRIGGER privilege on {table}",
-            f"the CREATE privilege on the {schema} schema",
-            "the USAGE privilege on the plpgsql language",
-        ]
-        missing = [
-            privilege
-            for privilege, is_granted in zip(needed, answers, strict=True)
-            if is_granted is False
-        ]
-        return " and ".join(missing) or None
+        return " and ".join(self._find_missing_privileges(table)) or None
 
     def advise(self, table: str) -> Iterator[Remedy]:
+        for privilege in self._find_missing_privileges(table).values():
+            yield privileges.make_grant(self.backend, privilege)
+
+    def _find_missing_privileges(self, table: str) -> dict[str, str]:
+        """Map the description of each missing privilege to its SQL for GRANT."""
         table = self.quote(table)
         schema = find_history_schema(self.backend)
         [answers] = self.backend.query_rows(_FIND_TRIGGER_PRIVILEGES, table, schema)
         needed = [
-            f"TRIGGER ON {table}",
-            f"CREATE ON SCHEMA {self.quote(schema)}",
-            "USAGE ON LANGUAGE plpgsql",
+            (f"the TRIGGER privilege on {table}", f"TRIGGER ON {table}"),
+            (
+                f"the CREATE privilege on the {schema} schema",
+                f"CREATE ON SCHEMA {self.quote(schema)}",
+            ),
+            (
+                "the USAGE privilege on the plpgsql language",
+                "USAGE ON LANGUAGE plpgsql",
+            ),
         ]
-        for privilege, is_granted in zip(needed, answers, strict=True):
-            if is_granted is False:
-                yield privileges.make_grant(self.backend, privilege)
+        pairs = zip(needed, answers, strict=True)
+        return dict(privilege for privilege, is_granted in pairs if is_granted is False)
 
     def exist(self, name: str) -> bool:
         return bool(self.backend.query_rows(_FIND_ANYWHERE, name))
