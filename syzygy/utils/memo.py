@@ -5,8 +5,8 @@
 gets the same objects, so copy a result before modifying it.
 """
 
-from collections.abc import Callable, Hashable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable, Iterable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import wraps
 from typing import cast
@@ -22,11 +22,9 @@ _results: ContextVar[dict[Hashable, object] | None] = ContextVar(
 )
 
 
-@contextmanager
-def remembering() -> Iterator[None]:
+def remembering() -> AbstractContextManager[object]:
     """Enable the :func:`recall` cache within the block. Forked processes inherit it."""
-    with _results.set({}):
-        yield
+    return _results.set({})
 
 
 def recall[T](key: Hashable, compute: Callable[[], T]) -> T:

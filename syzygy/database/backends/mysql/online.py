@@ -7,7 +7,7 @@ nothing.
 
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from enum import Enum
 
@@ -201,18 +201,16 @@ def _list_algorithms(connection: BaseDatabaseWrapper, sql: str) -> Iterator[Algo
         yield Algorithm.ONLINE_COPY
 
 
-@contextmanager
-def session_for(connection: BaseDatabaseWrapper, sql: str) -> Iterator[None]:
+def session_for(
+    connection: BaseDatabaseWrapper, sql: str
+) -> AbstractContextManager[object]:
     """Set the session variable, if any, that keeps a statement from copying its table.
 
     The variable is restored at the end of the block.
     """
     marker = find_marker(sql)
     if marker == UNCHECKED_KEY:
-        with session.changing(connection, "foreign_key_checks", lambda _: 0):
-            yield
-    elif marker == NOT_STRICT:
-        with session.changing(connection, "sql_mode", session.make_lenient):
-            yield
-    else:
-        yield
+        return session.changing(connection, "foreign_key_checks", lambda _: 0)
+    if marker == NOT_STRICT:
+        return session.changing(connection, "sql_mode", session.make_lenient)
+    return nullcontext()
