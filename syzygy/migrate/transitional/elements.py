@@ -61,20 +61,12 @@ type Elements = dict[ElementKey, Element | None]
 
 def field_key(model: ModelKey, name: str) -> ElementKey:
     """Return the key of a model's field."""
-    app_label, model_name = model
-    return ElementKey(app_label, model_name, name)
+    return ElementKey(*model, name)
 
 
 def constraint_key(model: ModelKey, name: str) -> ElementKey:
     """Return the key of a constraint in a model's ``Meta.constraints``."""
-    app_label, model_name = model
-    return ElementKey(app_label, model_name, (name,))
-
-
-def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> ElementKey:
-    """Return the key of an item in a model's ``Meta.unique_together``."""
-    app_label, model_name = model
-    return ElementKey(app_label, model_name, names)
+    return ElementKey(*model, (name,))
 
 
 def get_constraint_key(constraint: Constraint) -> ElementKey:

@@ -9,11 +9,11 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.analysis.restrictions import UniqueSets, get_unique_sets
 from syzygy.migrate.transitional.elements import (
+    ElementKey,
     Elements,
     constraint_key,
     get_element,
     get_unique_together,
-    unique_together_key,
 )
 from syzygy.migrate.transitional.strategies.base import (
     RelaxContext,
@@ -83,7 +83,7 @@ class AlterUniqueTogetherStrategy(Strategy):
         kept = self.operation.option_value or ()
         elements: Elements = {}
         for names in get_unique_together(context.models, self.model):
-            key = unique_together_key(self.model, names)
+            key = ElementKey(*self.model, names)
             if names in kept:
                 elements[key] = names
             else:
