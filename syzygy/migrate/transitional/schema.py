@@ -359,22 +359,13 @@ class TransitionalSchema:
         element = current or target
         if isinstance(element, tuple):
             if current != target:
-                yield self._toggle_unique_together(key, element)
+                # Add the item if it's missing, and remove it otherwise.
+                unique_sets = get_unique_together(self.state, key.model) ^ {element}
+                yield ops.AlterUniqueTogether(key.model_name, unique_sets)
         elif isinstance(target, BaseConstraint) and current is None:
             yield ops.AddConstraint(key.model_name, target)
         elif isinstance(current, BaseConstraint) and target is None:
             yield ops.RemoveConstraint(key.model_name, current.name)
-
-    def _toggle_unique_together(
-        self, key: ElementKey, names: tuple[str, ...]
-    ) -> Operation:
-        """Return an operation that adds or removes a ``unique_together`` item."""
-        unique_sets = get_unique_together(self.state, key.model)
-        if names in unique_sets:
-            unique_sets.remove(names)
-        else:
-            unique_sets.add(names)
-        return ops.AlterUniqueTogether(key.model_name, unique_sets)
 
 
 def _get_field_operations(
