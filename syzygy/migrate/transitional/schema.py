@@ -131,13 +131,9 @@ class TransitionalSchema:
         ]
         self.assume(self._build_elements(self.entries))
 
-    def _find_element(self, place: EntryKey) -> ElementKey | None:
-        """Return the key of the field or constraint a journal key refers to, if any."""
-        return find_element(self.models, place)
-
     def _is_declared(self, entry: Entry) -> bool:
         """Return whether an entry's field or constraint is in ``models``."""
-        return self._find_element(entry.key) is not None
+        return find_element(self.models, entry.key) is not None
 
     def _build_elements(self, entries: Iterable[tuple[ElementKey, Entry]]) -> Elements:
         return build_elements(self.models, entries, self._get_default)
@@ -174,7 +170,7 @@ class TransitionalSchema:
             # sync. If one is missing, the rows that it didn't sync will be found when
             # the converted data is verified.
             return None
-        key = self._find_element(entry.key)
+        key = find_element(self.models, entry.key)
         if key is None:
             return None
         model = classes[key.model]
