@@ -84,6 +84,9 @@ TESTS_BY_STEP = {
     "Drop a default that SQL gave a column": [
         "migrate/transitional/test_sql_defaults.py::test_conversion_deploys_once_the_default_is_dropped",
     ],
+    "Have your triggers skip the backfill": [
+        "migrate/transitional/test_conversion_losses.py::test_new_unique_field_needs_a_trigger_that_skips_its_backfill",
+    ],
     "If a field's name only gains or loses underscores": [
         "checks/codes/test_probable_rename.py::test_field_that_only_gains_an_underscore_is_refused_until_it_keeps_its_column",
     ],
