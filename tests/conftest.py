@@ -1,5 +1,6 @@
 import functools
 import signal
+import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Cache parsing, because Django reparses a SQLite table's definition every time it
 # introspects the table.
 sqlparse.parse = functools.cache(sqlparse.parse)
+# coverage.py asks for every scheme's paths when sys.path changes, as it does for each
+# project.
+sysconfig.get_paths = functools.cache(sysconfig.get_paths)
 
 
 @pytest.fixture(scope="session")

@@ -57,8 +57,11 @@ def read_steps(name: str) -> str:
 
 
 def run_script(shop: Shop, script: str) -> subprocess.CompletedProcess[str]:
+    # Measuring coverage would slow down each of the script's many short processes.
     environment = {
-        key: value for key, value in os.environ.items() if key[:6] != "DJANGO"
+        key: value
+        for key, value in os.environ.items()
+        if not key.startswith(("COVERAGE_", "DJANGO"))
     }
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
     environment["GITHUB_STEP_SUMMARY"] = os.devnull

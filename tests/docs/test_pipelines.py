@@ -37,8 +37,11 @@ def run_documented_script(shop: Shop, name: str, **variables: str) -> int:
         f'{program}() {{ {python} -P {stand_in} {program} "$@"; }}\n'
         for program in ("docker", "kubectl", "heroku", "sleep")
     )
+    # Measuring coverage would slow down each of the script's many short processes.
     environment = {
-        key: value for key, value in os.environ.items() if key[:6] != "DJANGO"
+        key: value
+        for key, value in os.environ.items()
+        if not key.startswith(("COVERAGE_", "DJANGO"))
     }
     environment["PATH"] = os.pathsep.join(
         [str(Path(sys.executable).parent), os.environ["PATH"]]

@@ -16,24 +16,34 @@ import functools
 import gc
 import json
 import os
+import pkgutil
 import runpy
 import signal
 import sys
+import sysconfig
+import threading
 from contextlib import suppress
 from importlib import import_module
 from select import select
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import django
 import sqlparse
 
 from syzygy import conf
+from syzygy.checks import codes
 
+CHECK_MODULES = [
+    module.name for module in pkgutil.iter_modules(codes.__path__, f"{codes.__name__}.")
+]
 PRELOADED_MODULES = [
     "django.contrib.auth",
+    "django.core.cache.backends.locmem",
     "django.db.models.sql.compiler",
     "django.urls",
+    "django.utils.translation.reloader",
     "django.views.csrf",
+    "syzygy.apps",
     "syzygy.management.commands.backfill",
     "syzygy.management.commands.check_migrations",
     "syzygy.management.commands.makemigrations",
@@ -43,6 +53,8 @@ PRELOADED_MODULES = [
     "syzygy.autodetector.announcing",
     "syzygy.autodetector.rewriting",
     "syzygy.management.migrate_handler",
+    "syzygy.migrate.reports.status",
+    *CHECK_MODULES,
 ]
 
 
@@ -74,11 +86,29 @@ def preload(*modules: str) -> None:
     # Cache parsing as tests/conftest.py does. The first call compiles the lexer.
     sqlparse.parse = functools.cache(sqlparse.parse)
     sqlparse.parse("SELECT 1")
+    if coverage := get_coverage():
+        # Cache the paths as tests/conftest.py does.
+        sysconfig.get_paths = functools.cache(sysconfig.get_paths)
+        for scheme in sysconfig.get_scheme_names():
+            sysconfig.get_paths(scheme)
+        coverage.save()  # Each child then only has its own lines to save.
     # Avoid garbage collections, which would copy all the memory pages that the
     # processes share. The ones that run at exit take longer than most commands.
     gc.freeze()
     gc.set_threshold(50_000)
     atexit.register(gc.freeze)
+
+
+def get_coverage() -> Any:
+    """Return the ``Coverage`` object that's measuring this process, if there is one."""
+    module = sys.modules.get("coverage")
+    return module and module.Coverage.current()
+
+
+def stop_coverage() -> None:
+    """Stop measuring coverage, before forking children that exit without saving it."""
+    if coverage := get_coverage():
+        coverage.stop()
 
 
 def record_exit_codes(folder: str) -> None:
@@ -116,8 +146,26 @@ def run_job(
     if environment.get("SYZYGY_TEST_TRANSCRIPT"):
         sys.path.append(root)
         import_module("tests.support.transcripts").start()
-    runpy.run_path(command[0], run_name="__main__")
-    sys.exit()
+    try:
+        runpy.run_path(command[0], run_name="__main__")
+    except SystemExit as error:
+        exit_quickly(error.code)
+    exit_quickly(0)
+
+
+def exit_quickly(code: str | int | None) -> NoReturn:
+    """Exit without freeing the modules, which would copy most of the shared memory."""
+    # Leave it to Python to print a message, or to deal with threads that are running.
+    if not isinstance(code, int | None) or threading.active_count() > 1:
+        sys.exit(code)
+    # If coverage.py finds the package here, it lists all of the package's files again.
+    sys.modules.pop("syzygy", None)
+    atexit._run_exitfuncs()
+    with suppress(Exception):  # Python reports a broken stream in its own way.
+        for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
+            stream.flush()
+        os._exit(code or 0)
+    sys.exit(code)
 
 
 if __name__ == "__main__":

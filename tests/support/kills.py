@@ -20,6 +20,8 @@ from django.core.management import call_command
 from django.db import connections
 from django.db.migrations.loader import MigrationLoader
 
+from tests.support.fork_server import stop_coverage
+
 if TYPE_CHECKING:
     from tests.support.project import Project
 
@@ -83,6 +85,7 @@ def run_killed(project: Project, *arguments: str) -> None:
 
 def main(*arguments: str) -> None:
     """Run the kill-and-restart loop, printing the statement that each kill cut off."""
+    stop_coverage()
     # Leaving out this app halves the running time.
     settings.INSTALLED_APPS.remove("django.contrib.auth")
     django.setup()

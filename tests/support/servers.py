@@ -194,7 +194,9 @@ def mysql_server(options: Sequence[str] = (), major_version: str = "") -> Iterat
     with server_directory() as directory:
         command: Command = [mysqld, *isolate_mysqld(directory)]
         initialize_data([*command, "--initialize-insecure"], directory)
-        with running_mysqld([*command, "--mysqlx=OFF"], directory, options) as port:
+        # The log's writer threads use the processor while they wait for work.
+        command = [*command, "--mysqlx=OFF", "--innodb-log-writer-threads=OFF"]
+        with running_mysqld(command, directory, options) as port:
             yield port
 
 

@@ -42,6 +42,8 @@ from tests.generative.simulator import plain_operations
 from tests.generative.simulator.databases import Database
 from tests.generative.simulator.design import APPS
 from tests.generative.simulator.results import Stop
+from tests.settings import VENDOR
+from tests.support.fork_server import CHECK_MODULES, stop_coverage
 from tests.support.planned import migrate_as_planned
 from tests.support.scans import LockedScan, recording_locked_scans
 
@@ -55,19 +57,28 @@ MYSQL_INVALID_USE_OF_NULL = 1138
 WRITING_STATEMENT = re.compile(r"\s*(ALTER|CREATE|DROP|UPDATE|INSERT|DELETE)\b")
 PRELOADED_MODULES = [
     "django.contrib.staticfiles.finders",
+    "django.contrib.staticfiles.storage",
+    "django.core.cache.backends.locmem",
+    "django.core.management.commands.check",
     "django.core.management.commands.squashmigrations",
     "django.db.models.sql.compiler",
+    "django.middleware.csrf",
     "django.test.signals",
     "django.utils.translation.trans_null",
     "syzygy.apps",
     "syzygy.autodetector.announcing",
     "syzygy.autodetector.rewriting",
-    "syzygy.database.backends.sqlite.backend",
+    "syzygy.checks.migrate.pre_deploy",
+    "syzygy.checks.system.backfills",
+    f"syzygy.database.backends.{VENDOR}.backend",
     "syzygy.management.commands.backfill",
+    "syzygy.management.commands.check_migrations",
     "syzygy.management.commands.makemigrations",
     "syzygy.management.commands.migrate",
     "syzygy.management.migrate_handler",
+    "syzygy.migrate.reports.status",
     "syzygy.operations",
+    *CHECK_MODULES,
 ]
 
 
@@ -130,6 +141,7 @@ class Report:
 
 def preload() -> None:
     """Do once what each forked process would otherwise have to do."""
+    stop_coverage()
     for module in PRELOADED_MODULES:
         importlib.import_module(module)
     # On SQLite, Django parses the definition of a table each time that it looks at it.
@@ -138,6 +150,7 @@ def preload() -> None:
     # A garbage collection would copy all pages of memory that the processes share.
     gc.collect()
     gc.freeze()
+    gc.set_threshold(50_000)
 
 
 def run_command(command: Command) -> Report:
