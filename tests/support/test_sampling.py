@@ -3,10 +3,11 @@
 from argparse import ArgumentTypeError
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from tests.support.sampling import omit_passed, read_sample
+from tests.support.sampling import omit_passed, read_sample, select_samples
 
 
 @pytest.mark.parametrize(
@@ -28,6 +29,18 @@ def test_sample_has_every_nth_test(sample: str, expected: list[str]) -> None:
 def test_invalid_sample_is_rejected(sample: str) -> None:
     with pytest.raises(ArgumentTypeError, match="isn't a sample such as 1/2"):
         read_sample(sample)
+
+
+def test_specific_tests_have_their_own_sample() -> None:
+    """The capital letters stand for the tests that are marked specific."""
+    tests = [
+        Mock(nodeid=name, get_closest_marker={"specific": name.isupper()}.get)
+        for name in "aBcDeFgH"
+    ]
+
+    selected = select_samples(tests, read_sample("1/3"), read_sample("2/2"))
+
+    assert [test.nodeid for test in selected] == ["a", "D", "g", "H"]
 
 
 def test_only_tests_that_have_passed_are_omitted(tmp_path: Path) -> None:
