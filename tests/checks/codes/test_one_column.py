@@ -264,6 +264,23 @@ def test_comment_on_the_first_early_db_default_is_enough(books: Books) -> None:
     books.assert_same_as_django()
 
 
+def test_db_default_is_refused_after_a_failed_command_applied_an_earlier_change(
+    books: Books,
+) -> None:
+    books.deploy(stock=IntegerField(db_default=0))
+    for db_default in 1, 0:
+        field = IntegerField(db_default=db_default)
+        books.add(migrations.AlterField("Book", "stock", field), stage=Stage.PRE_DEPLOY)
+    books.add(migrations.RunSQL("UPDATE missing SET a = 1", ""), stage=Stage.PRE_DEPLOY)
+    run("migrate", "--pre-deploy", status=1)
+
+    change = migrations.AlterField("Book", "stock", IntegerField(db_default=2))
+    books.correct(change, stage=Stage.PRE_DEPLOY)
+
+    assert "error[one-column]" in refusal()
+    assert applied() == ["0001", "0002", "0003"]
+
+
 def test_plain_migrate_changes_a_db_default(books: Books) -> None:
     books.deploy(stock=IntegerField(db_default=0))
     books.add(migrations.AlterField("Book", "stock", IntegerField(db_default=1)))
