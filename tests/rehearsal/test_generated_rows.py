@@ -420,7 +420,9 @@ def test_key_to_an_unmanaged_model_does_not_need_its_table(
 
 def read_legacy_rows(apps: Any, editor: Any) -> None:
     shelves = apps.get_model("shop.Shelf").objects.all()
-    assert [shelf.to.to for shelf in shelves]
+    # pytest rewrites "assert" into calls that would lead the checks to read all tests.
+    if not [shelf.to.to for shelf in shelves]:
+        raise AssertionError("There are no shelves.")
 
 
 @pytest.mark.slow
