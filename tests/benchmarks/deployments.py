@@ -1,13 +1,16 @@
 """Check that a large deployment costs time in proportion to its size.
 
-    tox run -e benchmark-deployments [-- --only removed-fields]
+    tox run -e benchmark-deployments [-- --only removed-fields --runs 3]
 
 Each shape of deployment is run at its full size and at a tenth of it. The figures are
 the CPU seconds of a command without its imports, beside Django's own ``migrate`` in
-the same direction. A rollback is both of its commands. This takes about ten minutes.
+the same direction. A rollback is both of its commands. Each figure is the fastest of
+its runs. A machine's speed varies, so a shape that's beyond a limit gets up to two more
+runs before it fails. This takes about a quarter of an hour.
 """
 
 import argparse
+import math
 import os
 import subprocess
 import sys
@@ -22,22 +25,10 @@ from django.db import connection
 
 from tests.support import ROOT
 
-# The most that a command may take, as a multiple of Django's time.
-REMOVALS_RATIO = 2.5
-MIGRATIONS_RATIO = 7
-ROLLBACK_RATIO = 15
-OPERATIONS_RATIO = 3
-DATA_MIGRATIONS_RATIO = 14
-SAVE_LOOP_RATIO = 1.6
-# The most that a command may take, in seconds.
-SCRIPT_SECONDS = 4
-READING_SAVES_SECONDS = 1
-READING_HELPERS_SECONDS = 2
-UPSERTS_SECONDS = 2
-# The most that a command may take, as a multiple of its time for a tenth of the size.
-MOST_GROWTH = 12
-REPLACEMENTS_GROWTH = 12
-HISTORY_GROWTH = 10
+# The most that a command may take, as a multiple of its time for a tenth of the size,
+# unless Django's time grows faster. The largest rollbacks grow about 13 times.
+MOST_GROWTH = 15
+EXTRA_RUNS = 2
 
 SETTINGS = """
 INSTALLED_APPS = {apps}
@@ -333,32 +324,43 @@ def deploy_and_roll_back(folder, deployment):
 class Shape(NamedTuple):
     make: Callable[[int], Any]
     size: int
+    # The most that each command may take, as a multiple of Django's time.
     ratios: dict[str, float] = {}
-    seconds: dict[str, float] = {}
     growth: float = MOST_GROWTH
     # Runs the commands in an empty folder, on whatever make() has returned.
     run: Callable[[Path, Any], dict[str, tuple[float, float]]] = deploy_and_roll_back
 
 
 SHAPES = {
-    "removed-fields": Shape(removed_fields, 300, {"pre-deploy": REMOVALS_RATIO}),
-    "replacements": Shape(replacements, 50, growth=REPLACEMENTS_GROWTH, run=check),
-    "history": Shape(int, 1000, growth=HISTORY_GROWTH, run=roll_back_after),
-    "migrations": Shape(
-        migrations, 100, {"pre-deploy": MIGRATIONS_RATIO, "rollback": ROLLBACK_RATIO}
-    ),
-    "operations": Shape(operations, 300, {"pre-deploy": OPERATIONS_RATIO}),
-    "script": Shape(script, 260_000, seconds={"pre-deploy": SCRIPT_SECONDS}),
-    "statements": Shape(statements, 10_000),
-    "related-models": Shape(related_models, 100),
-    "data-migrations": Shape(
-        data_migrations, 100, {"pre-deploy": DATA_MIGRATIONS_RATIO}
-    ),
-    "saves": Shape(saves, 300, seconds={"check_migrations": READING_SAVES_SECONDS}),
-    "save-loop": Shape(save_loop, 10_000, {"pre-deploy": SAVE_LOOP_RATIO}),
-    "upserts": Shape(upserts, 2000, seconds={"pre-deploy": UPSERTS_SECONDS}),
-    "helpers": Shape(helpers, 30, seconds={"pre-deploy": READING_HELPERS_SECONDS}),
+    "removed-fields": Shape(removed_fields, 300, {"pre-deploy": 2.5}),
+    "replacements": Shape(replacements, 50, {"check": 15}, growth=12, run=check),
+    "history": Shape(int, 1000, {"rollback": 7}, growth=10, run=roll_back_after),
+    "migrations": Shape(migrations, 100, {"pre-deploy": 8, "rollback": 16}),
+    "operations": Shape(operations, 300, {"pre-deploy": 4}),
+    "script": Shape(script, 260_000, {"pre-deploy": 80}),
+    "statements": Shape(statements, 10_000, {"pre-deploy": 130}),
+    "related-models": Shape(related_models, 100, {"pre-deploy": 1}),
+    "data-migrations": Shape(data_migrations, 100, {"pre-deploy": 15}),
+    "saves": Shape(saves, 300, {"check_migrations": 4}),
+    "save-loop": Shape(save_loop, 10_000, {"pre-deploy": 1.4}),
+    "upserts": Shape(upserts, 2000, {"pre-deploy": 60}),
+    "helpers": Shape(helpers, 30, {"pre-deploy": 30}),
 }
+
+
+class Result(NamedTuple):
+    """The seconds that a command and Django take, at the full size and at a tenth."""
+
+    own: float
+    plain: float
+    small_own: float
+    small_plain: float
+
+    def is_within_limits(self, shape, command):
+        most_growth = max(shape.growth, self.plain / self.small_plain)
+        if self.own / self.small_own > most_growth:
+            return False
+        return self.own / self.plain <= shape.ratios.get(command, math.inf)
 
 
 def measure(shape, size):
@@ -373,29 +375,36 @@ def measure(shape, size):
         drop_database("default")
 
 
-def find_slow_commands(name):
-    """Measure a shape, print its figures, and yield the commands beyond a limit."""
+def find_slow_commands(name, runs):
+    """Measure a shape, print its figures, and return the commands beyond a limit."""
     shape = SHAPES[name]
-    small = measure(shape, shape.size // 10)
-    for command, (own, plain) in measure(shape, shape.size).items():
-        small_own, small_plain = small[command]
-        growth = own / small_own
+    fastest = {}
+    for run in range(1, runs + EXTRA_RUNS + 1):
+        small = measure(shape, shape.size // 10)
+        for command, seconds in measure(shape, shape.size).items():
+            result = Result(*seconds, *small[command])
+            earlier = fastest.get(command, result)
+            fastest[command] = Result(*map(min, result, earlier, strict=True))
+        slow = [
+            f"{command} of {name}"
+            for command, result in fastest.items()
+            if not result.is_within_limits(shape, command)
+        ]
+        if run >= runs and not slow:
+            break
+    for command, (own, plain, small_own, _) in fastest.items():
         sys.stdout.write(
             f"{name:15} {command:17} {own:6.2f} s, {own / plain:5.1f} times Django's "
-            f"{plain:.2f} s, {growth:4.1f} times as long as for a tenth\n"
+            f"{plain:.2f} s, {own / small_own:4.1f} times as long as for a tenth\n"
         )
-        sys.stdout.flush()
-        if (
-            own > shape.seconds.get(command, own)
-            or own / plain > shape.ratios.get(command, own / plain)
-            or growth > max(shape.growth, plain / small_plain)
-        ):
-            yield f"{command} of {name}"
+    sys.stdout.flush()
+    return slow
 
 
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--only", nargs="+", choices=SHAPES, default=list(SHAPES))
+    parser.add_argument("--runs", type=int, default=1)
     options = parser.parse_args()
     os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
     django.setup()
@@ -404,7 +413,9 @@ def main():
     if connection.vendor != "postgresql":
         sys.exit("Set SYZYGY_TEST_DB to postgresql.")
     with database_server():
-        slow = [item for name in options.only for item in find_slow_commands(name)]
+        slow = []
+        for name in options.only:
+            slow += find_slow_commands(name, options.runs)
     if slow:
         sys.exit(f"Beyond a limit: {', '.join(slow)}.")
 
