@@ -28,7 +28,9 @@ def code(apps, editor):
     rows = apps.get_model("shop", "Book").objects.all()
     {statement}
 """
-    write(books, 3, "migrations.RunPython(code)", "stage = Stage.POST_DEPLOY", code)
+    # On MySQL, Django doesn't allow editor.execute() in an atomic RunPython.
+    operation = f"migrations.RunPython(code, atomic={'editor' not in statement})"
+    write(books, 3, operation, "stage = Stage.POST_DEPLOY", code)
     books.project.ignore("emptied-table")
     books.count += 1
     books.add(migrations.AlterField("Book", "cents", IntegerField()))

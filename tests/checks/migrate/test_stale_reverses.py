@@ -137,7 +137,9 @@ def clear(apps, editor):
     rows = apps.get_model("shop", "Book").objects.all()
     {statement}
 """
-    write(books, 3, OPERATION.replace("halve", "clear"), POST_DEPLOY, head=code)
+    # On MySQL, Django doesn't allow editor.execute() in an atomic RunPython.
+    arguments = f"clear, atomic={'editor' not in statement}"
+    write(books, 3, OPERATION.replace("halve", arguments), POST_DEPLOY, head=code)
     roll_out()
 
     output = migrate("--pre-deploy", "--rollback-to", old_release())
