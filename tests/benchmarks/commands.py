@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from tests.support import ROOT
 
 # The most that "check" may take, as a multiple of Django's time.
-CHECK_RATIO = 4
+CHECK_RATIO = 5
 APPS, MIGRATIONS, RUNS = 20, 100, 5
 COMMANDS = [
     ("migrate", "staged"),

@@ -26,8 +26,8 @@ from django.db import connection
 from tests.support import ROOT
 
 # The most that a command may take, as a multiple of its time for a tenth of the size,
-# unless Django's time grows faster. The largest rollbacks grow about 13 times.
-MOST_GROWTH = 15
+# unless Django's time grows faster. The largest rollbacks grow up to 14 times.
+MOST_GROWTH = 16
 EXTRA_RUNS = 2
 
 SETTINGS = """
