@@ -105,7 +105,7 @@ INTENDED = [
             "If you stop the old release and skip ``--pre-deploy``, ``migrate`` runs "
             "the check before it converts any rows."
         ),
-        kinds={Kind.STOPS},
+        kinds={Kind.STOPS, Kind.STOPS_WHERE_DJANGO_LOSES},
         details=r"(?s).*error\[lossy-conversion\].*",
     ),
     *(
