@@ -4,6 +4,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from django.db import connection
 from django.db.migrations.state import ProjectState
 from django.db.models import BooleanField
 
@@ -86,3 +87,40 @@ def test_model_with_other_fields_is_not_taken_for_a_rename(
     roll_out()
 
     assert query("SELECT text FROM shop_entry") == []
+
+
+@pytest.mark.parametrize(
+    "more", [{}, {"Entry.pinned": BooleanField(default=False)}], ids=["same", "more"]
+)
+def test_model_that_becomes_unmanaged_is_not_taken_for_a_rename(
+    books: Books, deployed: ProjectState, more: dict[str, Any]
+) -> None:
+    changes = {"Faq": {"managed": False}, "Entry.question": char(), **more}
+    new = changed(deployed, changes)
+
+    make(books.project, new)
+    migrate("--pre-deploy")
+    deployed.apps.get_model("shop", "Faq").objects.create(question="Old?")
+    new.apps.get_model("shop", "Entry").objects.create(question="New?")
+    migrate()
+
+    assert query("SELECT question FROM shop_faq ORDER BY id") == [("Why?",), ("Old?",)]
+    assert query("SELECT question FROM shop_entry") == [("New?",)]
+    assert "No changes detected" in make(books.project, changed(deployed, changes))
+
+
+def test_model_that_becomes_managed_is_not_taken_for_a_rename(
+    books: Books, deployed: ProjectState
+) -> None:
+    old = changed(deployed, {"Entry.question": char(99)})
+    make(books.project, old)
+    unmanaged = changed(old, {"Entry": {"managed": False}})
+    make(books.project, unmanaged)
+    migrate()
+    execute("INSERT INTO shop_entry (question) VALUES ('How?')")
+
+    make(books.project, changed(old, {"Faq": None, "Vote": None}))
+    roll_out()
+
+    assert query("SELECT question FROM shop_entry") == [("How?",)]
+    assert "shop_faq" not in connection.introspection.table_names()
