@@ -61,6 +61,7 @@ TESTS_BY_STEP = {
     ],
     "Declare a unique constraint pre-deploy": [
         "checks/codes/test_early_upsert.py::test_constraint_is_refused_until_it_is_pre_deploy",
+        "checks/codes/test_early_upsert.py::test_upsert_that_needs_no_constraint_is_deployed_with_a_comment",
     ],
     "If you now get nulls-not-filled": [
         "test_required_field_behind_an_unrelated_repair_is_backfilled",
@@ -80,7 +81,10 @@ TESTS_BY_STEP = {
     "If an override accepted default-hides-rows": [
         "test_db_default_that_an_override_accepted_moves_to_a_later_release",
     ],
-    "Keep a field's default": ["test_default_stays_until_the_db_default_is_deployed"],
+    "Keep a field's default": [
+        "test_default_stays_until_the_db_default_is_deployed",
+        "checks/codes/test_one_column.py::test_do_nothing_becomes_a_database_action_by_way_of_protect",
+    ],
     "Drop a default that SQL gave a column": [
         "migrate/transitional/test_sql_defaults.py::test_conversion_deploys_once_the_default_is_dropped",
     ],

@@ -28,11 +28,14 @@ _OPTIONS = {"ignore_conflicts", "update_conflicts"}
 _OWNER = re.compile(r"\b(?:[A-Z]\w*|through)(?=\.)")
 
 
-def find_upsert(app_label: str, names: Collection[str], table: str) -> Path | None:
+def find_upsert(
+    app_label: str, names: Collection[str], table: str, keys: Collection[set[str]] = ()
+) -> Path | None:
     """Return a file that may upsert into a table, if there is one.
 
     ``names`` has the class names of the table's model and its proxies. The search
-    covers the project's own code and the model's app.
+    covers the project's own code and the model's app. It skips any call whose
+    ``unique_fields`` are one of the ``keys``.
     """
     model_name = rf"\b({'|'.join(names)})(Manager|QuerySet)?\b"
     for path, content in _read_candidates(_find_places(app_label)).items():
@@ -41,7 +44,7 @@ def find_upsert(app_label: str, names: Collection[str], table: str) -> Path | No
         if _has_sql_upsert(text, names, table):
             return path
         may_upsert = "_conflicts" in text and re.search(model_name, text)
-        if may_upsert and _has_orm_upsert(content, names):
+        if may_upsert and _has_orm_upsert(content, names, keys):
             return path
     return None
 
@@ -103,10 +106,14 @@ def _has_sql_upsert(text: str, names: Collection[str], table: str) -> bool:
     return bool(re.search(pattern, text, re.DOTALL | re.IGNORECASE))
 
 
-def _has_orm_upsert(content: bytes, names: Collection[str]) -> bool:
+def _has_orm_upsert(
+    content: bytes, names: Collection[str], keys: Collection[set[str]]
+) -> bool:
     aliases, upserts = _parse(content)
     names = {*names, *(item.asname or "" for item in aliases if item.name in names)}
-    return any(_may_write(call, names) for call in upserts)
+    return any(
+        _may_write(call, names) and not _uses_key(call, keys) for call in upserts
+    )
 
 
 @cache
@@ -126,6 +133,19 @@ def _parse(content: bytes) -> tuple[list[ast.alias], list[ast.Call]]:
 def _is_upsert(call: ast.Call) -> bool:
     options = [keyword.value for keyword in call.keywords if keyword.arg in _OPTIONS]
     return any(ast.unparse(value) != "False" for value in options)
+
+
+def _uses_key(call: ast.Call, keys: Collection[set[str]]) -> bool:
+    """Return whether an upsert only relies on one of these sets of unique fields."""
+    options = {keyword.arg: keyword.value for keyword in call.keywords}
+    if "ignore_conflicts" in options:
+        return False  # That applies to every constraint.
+    items = getattr(options.get("unique_fields"), "elts", [])
+    if not all(isinstance(item, ast.Constant) for item in items):
+        return False
+    # A foreign key can be named with or without its suffix.
+    fields = {str(item.value).removesuffix("_id") for item in items}
+    return any(fields == {name.removesuffix("_id") for name in key} for key in keys)
 
 
 def _may_write(call: ast.Call, names: Collection[str]) -> bool:

@@ -16,8 +16,8 @@ Good::
     operations = [migrations.AlterUniqueTogether("product", {("name",)})]
 
 The check searches your project's code, apart from tests and migrations. It misses an
-upsert in a file that names neither the model nor its table, and it can't tell which
-constraint an upsert relies on.
+upsert in a file that names neither the model nor its table. Unless ``unique_fields``
+lists an existing constraint's fields, it can't tell which one an upsert relies on.
 """
 
 from collections.abc import Iterator
@@ -70,9 +70,20 @@ def find_reliant_code(subject: CheckedOperation) -> Path | None:
         if not names:
             continue  # The model is deleted.
         table = get_plain_name(get_table(final, models))
-        if path := find_upsert(final[0], names, table):
+        if path := find_upsert(final[0], names, table, _find_old_keys(subject, model)):
             return path
     return None
+
+
+def _find_old_keys(subject: CheckedOperation, model: ModelKey) -> list[set[str]]:
+    """Return the ``unique_fields`` that an upsert can use before the deployment."""
+
+    def is_new(name: str) -> bool:
+        return subject.track(FieldOrModel(model, name)).addition is not None
+
+    keys = subject.judged.new_release.old_release.find_keys(model)
+    # A new field may have taken over the name of a unique one.
+    return [{"pk"}, *(key for key in keys if not any(map(is_new, key)))]
 
 
 def _find_constrained_models(subject: CheckedOperation) -> set[ModelKey]:

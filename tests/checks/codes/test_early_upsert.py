@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, connection, migrations
 from django.db.migrations.loader import MigrationLoader
-from django.db.models import IntegerField, UniqueConstraint
+from django.db.models import Deferrable, IntegerField, Q, UniqueConstraint
 
 from syzygy import Stage
 from syzygy.analysis.code import find_upsert
+from tests.settings import VENDOR
 from tests.support.books import Books
 from tests.support.commands import migrate, refusal, run
 from tests.support.diagnostics import find_codes, find_diagnostics
@@ -33,10 +34,10 @@ def deploy_with_upsert(books: Books, *rows: str, source: bytes = UPSERT) -> None
     write_source(books.project, books.monkeypatch, "shop/stock.py", source)
 
 
-def upsert(title: str) -> None:
+def upsert(title: str, **values: Any) -> None:
     """Upsert a book, as the new release does."""
     model = MigrationLoader(connection).project_state().apps.get_model("shop", "Book")
-    model.objects.bulk_create([model(title=title)], ignore_conflicts=True)
+    model.objects.bulk_create([model(title=title, **values)], ignore_conflicts=True)
 
 
 @pytest.mark.parametrize(
@@ -141,6 +142,119 @@ def test_pre_deploy_constraint_without_an_upsert_gets_a_warning(books: Books) ->
 
     paste_into_migration(books, "0002_step", "# syzygy: ignore[wrong-stage]")
     assert "wrong-stage" not in run("check_migrations") + migrate("--pre-deploy")
+
+
+# An upsert that names its constraint.
+
+UPDATE_PAGES = """
+def store(Book, **values):
+    Book.objects.bulk_create(
+        [Book(**values)], update_conflicts=True, update_fields=["pages"], {}
+    )
+"""
+
+
+def deploy_with_key(books: Books, arguments: str, **key: Any) -> bytes:
+    """Deploy a unique constraint on ``isbn``, and write an upsert. Return its code."""
+    books.deploy("'Emma', 1, 7", pages=IntegerField(), isbn=IntegerField(null=True))
+    constraint = UniqueConstraint(fields=["isbn"], name="key", **key)
+    books.add(migrations.AddConstraint("Book", constraint))
+    migrate()
+    source = UPDATE_PAGES.format(arguments).encode()
+    write_source(books.project, books.monkeypatch, "shop/stock.py", source)
+    return source
+
+
+@pytest.mark.skipif(VENDOR == "mysql", reason="MySQL doesn't take unique_fields.")
+@pytest.mark.parametrize("fields", ["['isbn']", "('isbn',)", "['id']", "{'pk'}"])
+def test_upsert_on_a_deployed_key_does_not_need_the_new_constraint(
+    books: Books, fields: str
+) -> None:
+    namespace: dict[str, Any] = {}
+    exec(deploy_with_key(books, f"unique_fields={fields}"), namespace)
+    books.add(ADD_ONCE)
+
+    assert find_codes(run("check_migrations"), "error") == []
+    migrate("--pre-deploy")
+    model = MigrationLoader(connection).project_state().apps.get_model("shop", "Book")
+    execute("INSERT INTO shop_book (id, title, pages) VALUES (2, 'Kim', 2)")
+    namespace["store"](model, id=1, isbn=7, title="Emma", pages=9)
+    migrate()
+
+    assert column("pages") == [9, 2]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "key"),
+    [
+        ("unique_fields=['title']", {}),
+        ("unique_fields=['isbn', 'title']", {}),
+        ("unique_fields=['isbn', *MORE]", {}),
+        ("unique_fields=FIELDS", {}),
+        ("unique_fields=None", {}),
+        ("unique_fields=['isbn'], ignore_conflicts=IGNORES", {}),
+        ("unique_fields=['isbn']", {"condition": Q(pages=1)}),
+        ("unique_fields=['isbn']", {"deferrable": Deferrable.DEFERRED}),
+    ],
+)
+def test_upsert_that_may_have_no_deployed_key_is_refused(
+    books: Books, arguments: str, key: dict[str, Any]
+) -> None:
+    deploy_with_key(books, arguments, **key)
+    books.add(ADD_ONCE)
+
+    assert find_codes(refusal(), "error") == ["early-upsert"]
+
+
+def test_key_of_a_renamed_field_does_not_count_for_its_successor(books: Books) -> None:
+    source = UPDATE_PAGES.format("unique_fields=['isbn']").encode()
+    books.deploy("'Emma', 7", isbn=IntegerField(null=True, unique=True))
+    write_source(books.project, books.monkeypatch, "shop/stock.py", source)
+    old = IntegerField(null=True, unique=True, db_column="isbn")
+    books.add(
+        migrations.AlterField("Book", "isbn", old),
+        migrations.RenameField("Book", "isbn", "before"),
+        migrations.AddField("Book", "isbn", IntegerField(null=True, db_column="new")),
+    )
+    unique = IntegerField(null=True, unique=True, db_column="new")
+    books.add(migrations.AlterField("Book", "isbn", unique), stage=Stage.POST_DEPLOY)
+
+    assert find_codes(refusal(), "error") == ["early-upsert"]
+
+
+@pytest.mark.parametrize("name", ["shelf", "shelf_id"])
+def test_foreign_key_in_unique_fields_may_have_its_suffix(
+    project: Project, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    source = UPDATE_PAGES.format(f"unique_fields=['{name}', 'external_id']").encode()
+    path = write_source(project, monkeypatch, "shop/stock.py", source)
+
+    assert not find_upsert("shop", ["Book"], "shop_book", [{"shelf", "external_id"}])
+    assert find_upsert("shop", ["Book"], "shop_book", [{"shelf"}]) == path
+
+
+def test_upsert_on_a_deployed_key_does_not_hide_another(books: Books) -> None:
+    source = deploy_with_key(books, "unique_fields=['isbn']")
+    write_source(books.project, books.monkeypatch, "shop/stock.py", source + UPSERT)
+    books.add(ADD_ONCE)
+
+    assert find_codes(refusal(), "error") == ["early-upsert"]
+
+
+def test_upsert_that_needs_no_constraint_is_deployed_with_a_comment(
+    books: Books,
+) -> None:
+    """The upsert relies on the primary key, but doesn't say so."""
+    deploy_with_upsert(books, "'Emma', 1")
+    books.add(ADD_ONCE)
+    paste_into_migration(books, "0002_step", "# syzygy: ignore[early-upsert]")
+
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (id, title) VALUES (2, 'Kim')")  # The old release.
+    upsert("Kim", id=2)
+    migrate()
+
+    assert column("title") == ["Emma", "Kim"]
 
 
 # What counts as an upsert.

@@ -344,10 +344,15 @@ def test_switch_between_do_nothing_and_a_database_action_is_refused(
 @needs_database_actions
 def test_do_nothing_becomes_a_database_action_by_way_of_protect(books: Books) -> None:
     deploy_emma_on_a_shelf(books, key_to_shelf("DO_NOTHING"))
+    cascade = migrations.AlterField("Book", "shelf", key_to_shelf("DB_CASCADE"))
     books.add(migrations.AlterField("Book", "shelf", key_to_shelf("PROTECT")))
+    books.add(cascade, name="too_soon")
+    assert "The old release has DO_NOTHING" in read_error()
+
+    books.delete("0004_too_soon")
     roll_out()
     old_shelves = load_manager("Shelf")
-    books.add(migrations.AlterField("Book", "shelf", key_to_shelf("DB_CASCADE")))
+    books.add(cascade)
 
     migrate("--pre-deploy")
 
