@@ -124,3 +124,17 @@ def test_model_that_becomes_managed_is_not_taken_for_a_rename(
 
     assert query("SELECT question FROM shop_entry") == [("How?",)]
     assert "shop_faq" not in connection.introspection.table_names()
+
+
+def test_model_that_becomes_managed_takes_over_a_removed_models_table(
+    books: Books, deployed: ProjectState
+) -> None:
+    entry = {"Entry.question": char(99), "Entry": {"db_table": "shop_faq"}}
+    unmanaged = {**entry, "Entry": {"db_table": "shop_faq", "managed": False}}
+    make(books.project, changed(deployed, unmanaged))
+    migrate()
+
+    make(books.project, changed(deployed, {"Faq": None, "Vote": None, **entry}))
+    roll_out()
+
+    assert query("SELECT question FROM shop_faq") == [("Why?",)]
