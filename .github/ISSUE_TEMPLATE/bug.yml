@@ -18,5 +18,5 @@ body:
   - type: input
     attributes:
       label: Versions
-      placeholder: Syzygy 3.0.0, Django 6.1, Python 3.15, PostgreSQL 17
+      placeholder: Syzygy 3.1.0, Django 6.1, Python 3.15, PostgreSQL 17
     validations: {required: true}
