@@ -6,7 +6,13 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, connection, migrations
 from django.db.migrations.loader import MigrationLoader
-from django.db.models import Deferrable, IntegerField, Q, UniqueConstraint
+from django.db.models import (
+    BaseConstraint,
+    Deferrable,
+    IntegerField,
+    Q,
+    UniqueConstraint,
+)
 
 from syzygy import Stage
 from syzygy.analysis.code import find_upsert
@@ -231,6 +237,24 @@ def test_foreign_key_in_unique_fields_may_have_its_suffix(
 
     assert not find_upsert("shop", ["Book"], "shop_book", [{"shelf", "external_id"}])
     assert find_upsert("shop", ["Book"], "shop_book", [{"shelf"}]) == path
+
+
+class Policy(BaseConstraint):
+    """A project's own kind of constraint, which names no fields."""
+
+    def constraint_sql(self, model: Any, schema_editor: Any) -> None:
+        return None
+
+    create_sql = remove_sql = constraint_sql
+
+
+def test_custom_constraint_is_not_a_key(books: Books) -> None:
+    deploy_with_upsert(books, source=UPDATE_PAGES.format("unique_fields=KEY").encode())
+    books.add(migrations.AddConstraint("Book", Policy(name="policy")))
+    migrate()
+    books.add(ADD_ONCE)
+
+    assert find_codes(refusal(), "error") == ["early-upsert"]
 
 
 def test_upsert_on_a_deployed_key_does_not_hide_another(books: Books) -> None:
