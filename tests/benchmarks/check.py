@@ -22,7 +22,7 @@ from tests.support import ROOT
 from tests.support.real_projects import PRETALX_SETTINGS
 
 TIME_LIMIT = 1.2
-# The command needs 91 modules, and would need about 250 if it imported every check.
+# The command needs 93 modules, and would need about 250 if it imported every check.
 MODULE_LIMIT = 96
 RUNS = 10
 # The last migration of each app that Syzygy would reject.
