@@ -171,8 +171,10 @@ def test_change_a_db_default(releases: Releases) -> None:
     evaluate(old, "Product.objects.create()")
     evaluate(new, "Product.objects.create()")
     succeed(new, "migrate")
-    # The old model leaves the value to the database, which now has the new default.
-    evaluate(old, "Product.objects.create()")
+    # Use SQL to see the column's default. On SQLite, Django 5.2 inserts the model's.
+    insert = "INSERT INTO shop_product (name) VALUES ('Desk')"
+    code = f"from django.db import connection; connection.cursor().execute({insert!r})"
+    succeed(new, f"shell --command {shlex.quote(code)}")
 
     assert read(new, "Product", "price") == [20, 60, 5, 9, 9]
 
